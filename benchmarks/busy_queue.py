@@ -26,29 +26,30 @@ from unittest import mock
 
 from sqlalchemy import Engine, event, insert
 
-from orchestrator.core.model.stops import Stop, StopCause
+from orchestrator.jobs.model.stops import Stop, StopCause
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
 
 from api.server.serve import YOUNG_OBJECTS
-from orchestrator.adapters.db.engine import open_engine, write_transaction
-from orchestrator.adapters.db.repositories.leases import take_lease
-from orchestrator.adapters.db.rows import encode_row
-from orchestrator.adapters.db.schema import upgrade_schema
-from orchestrator.adapters.db.store import SqlStore
-from orchestrator.adapters.db.tables import ATTEMPTS, JOBS
-from orchestrator.adapters.db.tables import PROJECTS as PROJECT_TABLE
+from orchestrator.accounts.model.projects import ANY_TYPE, DEFAULT_PROJECT, Project
 from orchestrator.bootstrap import assemble_control_plane
-from orchestrator.core.lifecycle.group_spec import build_storage_layout
-from orchestrator.core.model.claims import SchedulingStatus
-from orchestrator.core.model.entities import Attempt, ClusterView, GroupPresence, GroupView, Job, JobDependencies, Node, NodeState
-from orchestrator.core.model.projects import ANY_TYPE, DEFAULT_PROJECT, Project
-from orchestrator.core.model.states import AttemptState, JobState
-from orchestrator.core.model.workloads import SchedulerConfig
-from orchestrator.core.placement import queue
-from orchestrator.core.plan import plan_jobs
-from orchestrator.core.scheduling.scheduler import schedule_jobs
-from orchestrator.core.spec.job_spec import JobSpec
+from orchestrator.database.engine import open_engine, write_transaction
+from orchestrator.database.leases import take_lease
+from orchestrator.database.rows import encode_row
+from orchestrator.database.schema import upgrade_schema
+from orchestrator.database.tables import ATTEMPTS, JOBS
+from orchestrator.database.tables import PROJECTS as PROJECT_TABLE
+from orchestrator.jobs.model.entities import Attempt, ClusterView, GroupPresence, GroupView, Job, JobDependencies
+from orchestrator.jobs.model.states import AttemptState, JobState
+from orchestrator.jobs.rules.lifecycle.group_spec import build_storage_layout
+from orchestrator.jobs.rules.plan import plan_jobs
+from orchestrator.jobs.spec.job_spec import JobSpec
+from orchestrator.jobs.store.sql_store import SqlStore
+from orchestrator.nodes.model.node import Node, NodeState
+from orchestrator.scheduling.model.claims import SchedulingStatus
+from orchestrator.scheduling.model.workloads import SchedulerConfig
+from orchestrator.scheduling.rules import queue
+from orchestrator.scheduling.rules.scheduler import schedule_jobs
 from workers.contract.messages import GroupPhase, GroupReport, NodePlace, NodeReport
 
 T = TypeVar("T")

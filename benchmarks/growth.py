@@ -25,7 +25,7 @@ from systems.system import SCRIPTS, START_LIMIT_S, Job, end_in_order, wait_for
 
 from api.cli.temporary_server import temporary_server
 from keepstep.client.client import Client
-from orchestrator.adapters.ray.cluster import cluster_record, embedded_cluster
+from orchestrator.cluster.processes import cluster_record, embedded_cluster
 from workers.system.processes import CLUSTER_MARK, read_variable
 
 JOBS_AT_ONCE = 3

@@ -13,13 +13,13 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from orchestrator.core.model.claims import CapacityClaim, PlannedEviction
-from orchestrator.core.model.node_labels import GPU_TYPE
-from orchestrator.core.model.resources import GPUS
-from orchestrator.core.model.workloads import LEVELS_S, PlacementRequest, RunningJob, SchedulerConfig
-from orchestrator.core.scheduling.outcomes import Obstacle
-from orchestrator.core.scheduling.pool import NodeCapacity, NodePool
-from orchestrator.core.scheduling.scheduler import SchedulingResult, schedule_jobs
+from orchestrator.nodes.model.labels import GPU_TYPE
+from orchestrator.scheduling.model.claims import CapacityClaim, PlannedEviction
+from orchestrator.scheduling.model.outcomes import Obstacle
+from orchestrator.scheduling.model.resources import GPUS
+from orchestrator.scheduling.model.workloads import LEVELS_S, PlacementRequest, RunningJob, SchedulerConfig
+from orchestrator.scheduling.rules.pool import NodeCapacity, NodePool
+from orchestrator.scheduling.rules.scheduler import SchedulingResult, schedule_jobs
 
 
 @dataclass(eq=False)

@@ -19,10 +19,10 @@ from api.server.app import create_app
 from keepstep.cli.main import SECTIONS, add_server_commands, app
 from keepstep.patches import list_patches
 from keepstep.protocol.reasons import WARNINGS, EventReason, Reason, WarningScope
-from orchestrator.core.lifecycle.allowed_requests import TABLE, EffectiveState, VerbEffect
-from orchestrator.core.model.states import JobState
-from orchestrator.core.spec.job_spec import JobSpec
-from orchestrator.core.spec.sections import SpecSection, public_fields
+from orchestrator.jobs.model.states import JobState
+from orchestrator.jobs.rules.lifecycle.allowed_requests import TABLE, EffectiveState, VerbEffect
+from orchestrator.jobs.spec.job_spec import JobSpec
+from orchestrator.jobs.spec.sections import SpecSection, public_fields
 from workers.system.clock import SteadyClock
 
 MARKED = re.compile(r"<!-- generated: (.+?) -->\n.*?<!-- end -->", re.DOTALL)

@@ -7,8 +7,8 @@ import os
 from alembic import context
 from sqlalchemy import Connection
 
-from orchestrator.adapters.db.engine import open_engine
-from orchestrator.adapters.db.tables import METADATA
+from orchestrator.database.engine import open_engine
+from orchestrator.database.tables import METADATA
 
 
 def migrate(connection: Connection) -> None:

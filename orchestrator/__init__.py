@@ -1,5 +1,6 @@
 """The control plane: it queues jobs, places them on nodes, and recovers lost attempts.
 
-``services`` save what users want, ``core`` decides, and ``loop`` acts through ``adapters``.
-``bootstrap`` assembles them.
+Each folder is a feature. In it, ``model`` has the values and ``rules`` decides, both without a
+clock or I/O. ``store`` has the SQL, and ``service`` what routes and loops call. ``bootstrap``
+assembles them.
 """

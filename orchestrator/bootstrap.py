@@ -14,61 +14,61 @@ from dataclasses import dataclass, replace
 from functools import partial
 
 from keepstep.client.errors import SettingsError
-from orchestrator.adapters.db.engine import open_engine
-from orchestrator.adapters.db.repositories.leases import (
+from orchestrator.accounts.principal import Principal
+from orchestrator.accounts.rules.isolation import DEFAULT_UIDS
+from orchestrator.accounts.rules.user_limits import UserLimits
+from orchestrator.accounts.service.job_users import JobUsers
+from orchestrator.accounts.service.ownership import OwnershipService
+from orchestrator.accounts.service.project_users import ProjectUsers
+from orchestrator.accounts.service.projects import ProjectService
+from orchestrator.accounts.service.users import UserService
+from orchestrator.clock import WallClock
+from orchestrator.cluster.backends import GroupBackend, MonitorBackend, NodeBackend
+from orchestrator.cluster.connection import ClusterProvider, RayCluster, connect_cluster
+from orchestrator.cluster.existing_cluster import ExistingCluster
+from orchestrator.cluster.monitor_client import make_monitor_client
+from orchestrator.cluster.processes.embedded_cluster import EmbeddedCluster
+from orchestrator.costs.service.cost_pass import CostPass
+from orchestrator.costs.service.costs import CostService
+from orchestrator.database.engine import open_engine
+from orchestrator.database.leases import (
     ServerLease,
     require_same_cluster,
     take_lease,
 )
-from orchestrator.adapters.db.server_lock import lock_database
-from orchestrator.adapters.db.store import SqlStore
-from orchestrator.adapters.ray.cluster.embedded_cluster import EmbeddedCluster
-from orchestrator.adapters.ray.connection import ClusterProvider, RayCluster, connect_cluster
-from orchestrator.adapters.ray.existing_cluster import ExistingCluster
-from orchestrator.adapters.ray.monitor_client import make_monitor_client
-from orchestrator.adapters.storage.access import restrict_storage
-from orchestrator.adapters.storage.bundles import BundleStore
-from orchestrator.adapters.storage.checkpoints import StoredCheckpoints
-from orchestrator.adapters.storage.location_check import require_home, require_marker
-from orchestrator.adapters.storage.node_check import SharedStorageCheck
-from orchestrator.adapters.vault import FernetVault
-from orchestrator.clock import WallClock
-from orchestrator.core.access.isolation import DEFAULT_UIDS
-from orchestrator.core.access.user_limits import UserLimits
-from orchestrator.core.lifecycle.group_spec import StorageLayout, build_storage_layout
-from orchestrator.core.model.workloads import SchedulerConfig
+from orchestrator.database.server_lock import lock_database
+from orchestrator.database.vault import FernetVault
 from orchestrator.health import ServerHealth
-from orchestrator.loop.cost_pass import CostPass
-from orchestrator.loop.node_pass import NodePass
-from orchestrator.loop.reconciler import Reconciler
+from orchestrator.jobs.loop.reconciler import Reconciler
+from orchestrator.jobs.rules.lifecycle.group_spec import StorageLayout, build_storage_layout
+from orchestrator.jobs.service.checkpoint_inventory import InventoryUpdater
+from orchestrator.jobs.service.checkpoints import CheckpointService
+from orchestrator.jobs.service.deletion import DeletionService
+from orchestrator.jobs.service.drills import DrillService
+from orchestrator.jobs.service.inputs import InputChecks
+from orchestrator.jobs.service.live_inspection import LiveJobService
+from orchestrator.jobs.service.observer import ClusterObserver
+from orchestrator.jobs.service.references import DataReferences
+from orchestrator.jobs.service.retention import RetentionLoop
+from orchestrator.jobs.service.secrets import JobSecrets
+from orchestrator.jobs.service.service import JobService
+from orchestrator.jobs.service.submission import SubmissionService
+from orchestrator.jobs.service.validation import SpecValidator
+from orchestrator.jobs.store.sql_store import SqlStore
 from orchestrator.maintenance import end_cluster_at_other_host, upgrade_database
-from orchestrator.ports import GroupBackend, MonitorBackend, NodeBackend
-from orchestrator.principal import Principal
+from orchestrator.nodes.service.node_pass import NodePass
+from orchestrator.nodes.service.nodes import NodeService
+from orchestrator.notifications.service.dispatcher import NotificationDispatcher
+from orchestrator.notifications.service.receivers import ReceiverService
 from orchestrator.saved_options import load_storage, save_storage
-from orchestrator.services.accounts.job_users import JobUsers
-from orchestrator.services.accounts.ownership import OwnershipService
-from orchestrator.services.accounts.project_users import ProjectUsers
-from orchestrator.services.accounts.projects import ProjectService
-from orchestrator.services.accounts.users import UserService
-from orchestrator.services.jobs.checkpoint_inventory import InventoryUpdater
-from orchestrator.services.jobs.checkpoints import CheckpointService
-from orchestrator.services.jobs.deletion import DeletionService
-from orchestrator.services.jobs.drills import DrillService
-from orchestrator.services.jobs.inputs import InputChecks
-from orchestrator.services.jobs.live_inspection import LiveJobService
-from orchestrator.services.jobs.planning import JobPlanner
-from orchestrator.services.jobs.references import DataReferences
-from orchestrator.services.jobs.results.costs import CostService
-from orchestrator.services.jobs.retention import RetentionLoop
-from orchestrator.services.jobs.service import JobService
-from orchestrator.services.jobs.submission import SubmissionService
-from orchestrator.services.jobs.validation import SpecValidator
-from orchestrator.services.node_service import NodeService
-from orchestrator.services.notifications.dispatcher import NotificationDispatcher
-from orchestrator.services.notifications.receivers import ReceiverService
-from orchestrator.services.observer import ClusterObserver
-from orchestrator.services.secrets import JobSecrets
+from orchestrator.scheduling.model.workloads import SchedulerConfig
+from orchestrator.scheduling.service import JobPlanner
 from orchestrator.settings import ServerSettings, cluster_name, secrets_keys
+from orchestrator.storage.access import restrict_storage
+from orchestrator.storage.bundles import BundleStore
+from orchestrator.storage.checkpoints import StoredCheckpoints
+from orchestrator.storage.location_check import require_home, require_marker
+from orchestrator.storage.node_check import SharedStorageCheck
 from orchestrator.use_cases import UseCases
 from workers.storage.confinement import acting_as_job_users
 from workers.system.clock import SteadyClock

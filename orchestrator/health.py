@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from orchestrator.adapters.db.engine import FAILURES
-from orchestrator.adapters.db.store import SqlStore
 from orchestrator.clock import WallClock
-from orchestrator.loop.reconciler import Reconciler, ReconcilerStats
+from orchestrator.database.engine import FAILURES
+from orchestrator.jobs.loop.reconciler import Reconciler, ReconcilerStats
+from orchestrator.jobs.store.sql_store import SqlStore
 
 
 @dataclass(frozen=True)

@@ -19,13 +19,13 @@ from typing import TYPE_CHECKING
 from keepstep.client.errors import SettingsError
 from keepstep.common.validation.secret_detection import SECRET_IN_QUERY
 from orchestrator import saved_options
-from orchestrator.core.access.permissions import UserRecord
-from orchestrator.core.lifecycle.group_spec import build_storage_layout
-from orchestrator.core.lifecycle.transitions import has_no_ranks_left
-from orchestrator.core.model.entities import Job
-from orchestrator.core.model.projects import Project
+from orchestrator.accounts.model.permissions import UserRecord
+from orchestrator.accounts.model.projects import Project
 from orchestrator.errors import Locked, Unavailable
-from orchestrator.loop import cluster_shutdown
+from orchestrator.jobs.loop import cluster_shutdown
+from orchestrator.jobs.model.entities import Job
+from orchestrator.jobs.rules.lifecycle.group_spec import build_storage_layout
+from orchestrator.jobs.rules.lifecycle.transitions import has_no_ranks_left
 from orchestrator.settings import ServerSettings, cluster_name, embedded_name
 from workers.policy.membership.lost_nodes import RANKS_END_S
 from workers.system.clock import SteadyClock
@@ -33,9 +33,9 @@ from workers.system.clock import SteadyClock
 if TYPE_CHECKING:
     from sqlalchemy import URL, Engine
 
-    from orchestrator.adapters.db.store import SqlStore
-    from orchestrator.adapters.ray.connection import RayCluster
-    from orchestrator.core.nodes.records import NodeRecord
+    from orchestrator.cluster.connection import RayCluster
+    from orchestrator.jobs.store.sql_store import SqlStore
+    from orchestrator.nodes.model.records import NodeRecord
 
 log = logging.getLogger(__name__)
 
@@ -45,7 +45,7 @@ def upgrade_database(settings: ServerSettings) -> str | None:
 
     Return the new revision, or None if there was nothing to do. Raises SettingsError, Unavailable.
     """
-    from orchestrator.adapters.db import schema
+    from orchestrator.database import schema
 
     require_same_version(settings)
     with open_database(settings.database_url) as engine:
@@ -58,7 +58,7 @@ def upgrade_database(settings: ServerSettings) -> str | None:
 
 def require_same_version(settings: ServerSettings) -> None:
     """Raise SettingsError if another version of KeepStep started the running embedded cluster."""
-    from orchestrator.adapters.ray.cluster import cluster_record, embedded_cluster
+    from orchestrator.cluster.processes import cluster_record, embedded_cluster
 
     other = embedded_cluster.find_other_version(settings.state_dir)
     if other is not None:
@@ -72,8 +72,8 @@ def require_same_version(settings: ServerSettings) -> None:
 
 def _check_existing_cluster(settings: ServerSettings, address: str, engine: Engine) -> None:
     """Connect once if the cluster is reachable. Raises Unavailable if it has another version."""
-    from orchestrator.adapters.db.store import SqlStore
-    from orchestrator.adapters.ray.existing_cluster import check_reachable
+    from orchestrator.cluster.existing_cluster import check_reachable
+    from orchestrator.jobs.store.sql_store import SqlStore
 
     try:
         check_reachable(address)
@@ -87,7 +87,7 @@ def find_database_drift(settings: ServerSettings) -> list[str]:
 
     Raises SettingsError, Unavailable.
     """
-    from orchestrator.adapters.db import schema
+    from orchestrator.database import schema
 
     with open_database(settings.database_url) as engine:
         schema.require_current(engine)
@@ -108,7 +108,7 @@ def is_database_current(settings: ServerSettings) -> bool:
 
     Raises SettingsError, Unavailable.
     """
-    from orchestrator.adapters.db import schema
+    from orchestrator.database import schema
 
     if not database_exists(settings):
         return False
@@ -121,8 +121,8 @@ def read_accounts(settings: ServerSettings) -> tuple[list[Project], list[UserRec
 
     Raises SettingsError, Unavailable.
     """
-    from orchestrator.adapters.db.repositories.accounts import SqlAccounts
-    from orchestrator.adapters.db.repositories.projects import SqlProjects
+    from orchestrator.accounts.store.projects import SqlProjects
+    from orchestrator.accounts.store.users import SqlAccounts
 
     if not is_database_current(settings):
         return [], []
@@ -135,8 +135,8 @@ def list_workers(settings: ServerSettings) -> list[NodeRecord]:
 
     Empty if the database is not up to date. Raises like ``read_accounts``.
     """
-    from orchestrator.adapters.db.repositories.nodes import SqlNodes
-    from orchestrator.core.nodes.observation import is_forgotten
+    from orchestrator.nodes.rules.observation import is_forgotten
+    from orchestrator.nodes.store.nodes import SqlNodes
 
     if not is_database_current(settings):
         return []
@@ -158,9 +158,9 @@ def try_secrets(settings: ServerSettings, keys: Sequence[str]) -> int:
     """
     from sqlalchemy import inspect, select
 
-    from orchestrator.adapters.db.engine import read_transaction
-    from orchestrator.adapters.db.tables import SECRETS
-    from orchestrator.adapters.vault import FernetVault
+    from orchestrator.database.engine import read_transaction
+    from orchestrator.database.tables import SECRETS
+    from orchestrator.database.vault import FernetVault
 
     if not database_exists(settings):
         return 0
@@ -182,8 +182,8 @@ def release_cluster(settings: ServerSettings) -> str:
 
     Raises SettingsError, Unavailable.
     """
-    from orchestrator.adapters.db.repositories import leases
-    from orchestrator.adapters.db.server_lock import lock_database
+    from orchestrator.database import leases
+    from orchestrator.database.server_lock import lock_database
 
     with open_database(settings.database_url) as engine, lock_database(settings.database_url):
         upgrade_database(settings)
@@ -198,7 +198,7 @@ def require_own_cluster(settings: ServerSettings) -> None:
     That can happen with a state folder on a shared disk. From here such a cluster looks lost, and
     we would delete its record.
     """
-    from orchestrator.adapters.ray.cluster import cluster_record, embedded_cluster
+    from orchestrator.cluster.processes import cluster_record, embedded_cluster
     from workers.system.ray_tls import list_local_hosts
 
     cluster = cluster_record.load_cluster(settings.state_dir)
@@ -225,9 +225,9 @@ def end_cluster(
 
     ``save``: let jobs save their newest state first. ``say`` gets a sentence before each long wait.
     """
-    from orchestrator.adapters.db.repositories import leases
-    from orchestrator.adapters.db.store import SqlStore
-    from orchestrator.adapters.ray.cluster import embedded_cluster
+    from orchestrator.cluster.processes import embedded_cluster
+    from orchestrator.database import leases
+    from orchestrator.jobs.store.sql_store import SqlStore
 
     # Other machines may have joined a cluster that has a saved host.
     is_joinable = bool(saved_options.load_host(settings.state_dir))
@@ -292,8 +292,8 @@ def end_cluster_at_other_host(settings: ServerSettings, say: Callable[[str], Non
 
     Raises SettingsError, Unavailable.
     """
-    from orchestrator.adapters.ray.cluster import embedded_cluster
-    from orchestrator.adapters.ray.cluster.cluster_network import resolve_host
+    from orchestrator.cluster.processes import embedded_cluster
+    from orchestrator.cluster.processes.cluster_network import resolve_host
 
     # Empty unless the cluster is open to other machines, which have stored this address.
     joined_at = saved_options.load_host(settings.state_dir)
@@ -334,7 +334,7 @@ def save_jobs(settings: ServerSettings, say: Callable[[str], None]) -> list[Job]
 
     Raises SettingsError, Unavailable.
     """
-    from orchestrator.adapters.db.server_lock import lock_database
+    from orchestrator.database.server_lock import lock_database
 
     with open_database(settings.database_url) as engine, lock_database(settings.database_url):
         upgrade_database(settings)
@@ -354,8 +354,8 @@ def _save_all(
     Return the jobs and None. If one is not saved, mark none, and return no jobs and the reason.
     Raises SettingsError if the jobs run in another cluster.
     """
-    from orchestrator.adapters.db.repositories import leases
-    from orchestrator.adapters.db.store import SqlStore
+    from orchestrator.database import leases
+    from orchestrator.jobs.store.sql_store import SqlStore
 
     store = SqlStore(engine)
     fence = leases.take_lease(engine, cluster_name(settings)).fence
@@ -421,9 +421,9 @@ def _stop_jobs(
 
 def _connect(settings: ServerSettings, store: SqlStore) -> RayCluster:
     """Connect to the cluster. The caller must ``stop`` the connection. Raises Unavailable."""
-    from orchestrator.adapters.ray.cluster.embedded_cluster import EmbeddedCluster
-    from orchestrator.adapters.ray.connection import RayCluster
-    from orchestrator.adapters.ray.existing_cluster import ExistingCluster
+    from orchestrator.cluster.connection import RayCluster
+    from orchestrator.cluster.existing_cluster import ExistingCluster
+    from orchestrator.cluster.processes.embedded_cluster import EmbeddedCluster
 
     provider = (
         ExistingCluster(settings.ray_address)
@@ -443,7 +443,7 @@ def _connect(settings: ServerSettings, store: SqlStore) -> RayCluster:
 
 def database_exists(settings: ServerSettings) -> bool:
     """Return whether there is a database. Opening a missing SQLite file would create it."""
-    from orchestrator.adapters.db.engine import sqlite_path
+    from orchestrator.database.engine import sqlite_path
 
     path = sqlite_path(settings.database_url)
     return path is None or path.exists()
@@ -455,8 +455,8 @@ def open_database(url: str | URL) -> Iterator[Engine]:
 
     Raises SettingsError if the URL is invalid, or if the schema turns out to be wrong.
     """
-    from orchestrator.adapters.db.engine import open_engine
-    from orchestrator.adapters.db.schema import SchemaMismatchError
+    from orchestrator.database.engine import open_engine
+    from orchestrator.database.schema import SchemaMismatchError
 
     try:
         engine = open_engine(url)

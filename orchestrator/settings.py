@@ -29,12 +29,12 @@ from keepstep.client.discovery import TOKEN_FILE, read_stored_token, state_folde
 from keepstep.client.errors import SettingsError
 from keepstep.common.validation.secret_detection import has_url_secret
 from orchestrator import saved_options
-from orchestrator.core.access.isolation import DEFAULT_UIDS
-from orchestrator.core.access.user_limits import UserLimits
-from orchestrator.core.ledger.prices import Price
-from orchestrator.core.model.workloads import QueueOrder, SchedulerConfig
-from orchestrator.core.spec.sections import HOUR, NO_PASSWORD
-from orchestrator.core.spec.value_types import LabelName, LabelValue
+from orchestrator.accounts.rules.isolation import DEFAULT_UIDS
+from orchestrator.accounts.rules.user_limits import UserLimits
+from orchestrator.costs.rules.prices import Price
+from orchestrator.jobs.spec.sections import HOUR, NO_PASSWORD
+from orchestrator.jobs.spec.value_types import LabelName, LabelValue
+from orchestrator.scheduling.model.workloads import QueueOrder, SchedulerConfig
 from orchestrator.state_folder import KEY_FILE
 
 CONFIG_FILE = "config.toml"

@@ -8,32 +8,32 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
-from orchestrator.adapters.db.repositories.queries import JobQueries
-from orchestrator.adapters.storage.bundles import BundleStore
-from orchestrator.adapters.storage.logs import LogStore
+from orchestrator.accounts.model.permissions import AuditRecord
+from orchestrator.accounts.principal import Principal
+from orchestrator.accounts.service.ownership import OwnershipService
+from orchestrator.accounts.service.projects import ProjectService
+from orchestrator.accounts.service.users import UserService
 from orchestrator.clock import WallClock
-from orchestrator.core.access.permissions import AuditRecord
-from orchestrator.core.lifecycle.group_spec import StorageLayout, storage_url
-from orchestrator.core.model.entities import Job
+from orchestrator.costs.service.costs import CostService
 from orchestrator.health import ServerHealth
-from orchestrator.principal import Principal
-from orchestrator.services.accounts.ownership import OwnershipService
-from orchestrator.services.accounts.projects import ProjectService
-from orchestrator.services.accounts.users import UserService
-from orchestrator.services.jobs.checkpoints import CheckpointService
-from orchestrator.services.jobs.deletion import DeletionService
-from orchestrator.services.jobs.drills import DrillService
-from orchestrator.services.jobs.live_inspection import LiveJobService
-from orchestrator.services.jobs.planning import JobPlanner
-from orchestrator.services.jobs.references import DataReferences
-from orchestrator.services.jobs.results.costs import CostService
-from orchestrator.services.jobs.results.files import JobFileReader
-from orchestrator.services.jobs.results.metric_history import MetricHistory
-from orchestrator.services.jobs.service import JobService
-from orchestrator.services.jobs.submission import SubmissionService
-from orchestrator.services.jobs.validation import SpecValidator
-from orchestrator.services.node_service import NodeService
-from orchestrator.services.notifications.receivers import ReceiverService
+from orchestrator.jobs.model.entities import Job
+from orchestrator.jobs.rules.lifecycle.group_spec import StorageLayout, storage_url
+from orchestrator.jobs.service.checkpoints import CheckpointService
+from orchestrator.jobs.service.deletion import DeletionService
+from orchestrator.jobs.service.drills import DrillService
+from orchestrator.jobs.service.live_inspection import LiveJobService
+from orchestrator.jobs.service.references import DataReferences
+from orchestrator.jobs.service.service import JobService
+from orchestrator.jobs.service.submission import SubmissionService
+from orchestrator.jobs.service.validation import SpecValidator
+from orchestrator.jobs.store.queries import JobQueries
+from orchestrator.nodes.service.nodes import NodeService
+from orchestrator.notifications.service.receivers import ReceiverService
+from orchestrator.scheduling.service import JobPlanner
+from orchestrator.storage.bundles import BundleStore
+from orchestrator.storage.files import JobFileReader
+from orchestrator.storage.logs import LogStore
+from orchestrator.storage.metric_history import MetricHistory
 
 
 @dataclass(frozen=True)

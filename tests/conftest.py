@@ -13,9 +13,9 @@ from pathlib import Path
 
 import pytest
 
-from orchestrator.adapters.db.engine import open_engine
-from orchestrator.adapters.db.schema import upgrade_schema
-from orchestrator.adapters.db.store import SqlStore
+from orchestrator.database.engine import open_engine
+from orchestrator.database.schema import upgrade_schema
+from orchestrator.jobs.store.sql_store import SqlStore
 from tests.freezer import Freezer
 
 pytest.register_assert_rewrite(

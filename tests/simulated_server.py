@@ -25,18 +25,19 @@ from sqlalchemy import insert
 from api.server import serve
 from api.server.app import create_app
 from keepstep.protocol.report import RankPhase
-from orchestrator.adapters.db.engine import open_engine, write_transaction
-from orchestrator.adapters.db.repositories.leases import take_lease
-from orchestrator.adapters.db.rows import encode_row
-from orchestrator.adapters.db.schema import upgrade_schema
-from orchestrator.adapters.db.store import SqlStore
-from orchestrator.adapters.db.tables import ATTEMPTS, EVENTS, JOBS, LABELS
 from orchestrator.bootstrap import assemble_control_plane
-from orchestrator.core.ledger.prices import Price
-from orchestrator.core.model.entities import Attempt, GroupPresence, GroupView, Job, JobEvent, Node, NodeState
-from orchestrator.core.model.states import AttemptState, JobState
-from orchestrator.core.spec.job_spec import JobSpec
-from orchestrator.services.jobs.results.costs import CostService
+from orchestrator.costs.rules.prices import Price
+from orchestrator.costs.service.costs import CostService
+from orchestrator.database.engine import open_engine, write_transaction
+from orchestrator.database.leases import take_lease
+from orchestrator.database.rows import encode_row
+from orchestrator.database.schema import upgrade_schema
+from orchestrator.database.tables import ATTEMPTS, EVENTS, JOBS, LABELS
+from orchestrator.jobs.model.entities import Attempt, GroupPresence, GroupView, Job, JobEvent
+from orchestrator.jobs.model.states import AttemptState, JobState
+from orchestrator.jobs.spec.job_spec import JobSpec
+from orchestrator.jobs.store.sql_store import SqlStore
+from orchestrator.nodes.model.node import Node, NodeState
 from workers.contract.assignment import Assignment
 from workers.contract.group_spec import GroupSpec
 from workers.contract.messages import (

@@ -65,11 +65,11 @@ def test_an_agent_without_a_cluster_brings_no_ray() -> None:
 @pytest.mark.slow
 def test_a_server_brings_no_ray() -> None:
     """Ray ends a process by abort() when another cluster answers at its address: that may only ever be the driver."""
-    at_start = ["api.server.serve", "orchestrator.bootstrap", "orchestrator.maintenance", "orchestrator.adapters.db.store"]
+    at_start = ["api.server.serve", "orchestrator.bootstrap", "orchestrator.maintenance", "orchestrator.jobs.store.sql_store"]
     for_ray = [
-        "orchestrator.adapters.ray.connection",
-        "orchestrator.adapters.ray.cluster.embedded_cluster",
-        "orchestrator.adapters.ray.existing_cluster",
+        "orchestrator.cluster.connection",
+        "orchestrator.cluster.processes.embedded_cluster",
+        "orchestrator.cluster.existing_cluster",
     ]
     assert "ray" not in _imported(", ".join([*at_start, *for_ray]))
 
@@ -81,7 +81,7 @@ def test_the_command_line_brings_nothing_that_only_servers_need() -> None:
 
 @pytest.mark.slow
 def test_a_program_that_imports_a_heavy_one_is_caught() -> None:
-    assert "sqlalchemy" in _imported("orchestrator.adapters.db.tables")
+    assert "sqlalchemy" in _imported("orchestrator.database.tables")
 
 
 def test_no_test_module_is_imported() -> None:

@@ -25,7 +25,7 @@ READ_A_JOB = {
     "workers/evidence/stacks.py",
 }
 SHOW_STACKS = {"keepstep/run/reporting/errors.py", "keepstep/launcher/command/program.py"}
-READ_OUR_SOURCE = {"keepstep/run/reporting/crashes.py", "api/rest/openapi.py", "orchestrator/adapters/ray/cluster/node_supervisor.py"}
+READ_OUR_SOURCE = {"keepstep/run/reporting/crashes.py", "api/rest/openapi.py", "orchestrator/cluster/processes/node_supervisor.py"}
 
 
 @pytest.mark.slow

@@ -39,7 +39,7 @@ PROMISES = {
         "workers/agent/test_isolate.py::test_a_job_that_could_swap_the_folders_of_others_is_refused",
     ],
     "Ray's token, from the network and from whoever takes a port of Ray": [
-        "orchestrator/adapters/ray/cluster/test_ray_tls.py::test_only_a_holder_of_the_token_receives_it",
+        "orchestrator/cluster/processes/test_ray_tls.py::test_only_a_holder_of_the_token_receives_it",
         "workers/agent/test_isolate.py::test_an_agent_keeps_no_certificate_with_which_its_job_could_accept_rays_calls",
         "workers/agent/test_isolate.py::test_a_job_that_could_intercept_rays_token_is_refused",
     ],
@@ -114,8 +114,8 @@ PROMISES = {
         "api/security/test_users.py::test_a_token_ends_with_its_sessions_and_links",
     ],
     "An operator's suspension, from the job's owner": [
-        "orchestrator/loop/test_operator_suspension.py::test_only_an_operator_resumes",
-        "orchestrator/loop/test_operator_suspension.py::test_a_retry_is_no_way_around",
+        "orchestrator/jobs/loop/test_operator_suspension.py::test_only_an_operator_resumes",
+        "orchestrator/jobs/loop/test_operator_suspension.py::test_a_retry_is_no_way_around",
     ],
     "Your job, from another project's job of the same name": [
         "api/security/test_references.py::test_a_name_in_a_spec_means_a_job_of_its_project",
@@ -136,7 +136,7 @@ PROMISES = {
         "workers/launchers/test_rank_environment.py::test_the_state_of_another_project_counts_as_imported",
     ],
     "The cluster, from a script that keeps crashing": [
-        "orchestrator/core/nodes/test_suspects.py::test_suspicion_cordons_at_most_a_quarter_of_the_nodes",
+        "orchestrator/nodes/test_suspects.py::test_suspicion_cordons_at_most_a_quarter_of_the_nodes",
         "workers/coordinator/test_refusing_storage.py::test_an_unwritable_storage_is_the_jobs_error",
     ],
     "The GPUs of other jobs, from a job's `env`, `secrets` and sweep parameters": [
@@ -147,10 +147,10 @@ PROMISES = {
         "api/client/test_bundle.py::test_a_link_that_leaves_the_folder_needs_consent",
     ],
     "The server and its records, from what a job reports": [
-        "orchestrator/loop/test_hostile_reports.py::test_a_job_that_lies_pays_and_can_be_cancelled_and_deleted",
-        "orchestrator/loop/test_hostile_reports.py::test_a_job_that_lies_stops_at_its_cost_limit",
-        "orchestrator/loop/test_hostile_reports.py::test_a_job_cannot_forge_events_or_audit_entries",
-        "orchestrator/loop/test_hostile_reports.py::test_a_flood_of_events_is_stopped",
+        "orchestrator/jobs/loop/test_hostile_reports.py::test_a_job_that_lies_pays_and_can_be_cancelled_and_deleted",
+        "orchestrator/jobs/loop/test_hostile_reports.py::test_a_job_that_lies_stops_at_its_cost_limit",
+        "orchestrator/jobs/loop/test_hostile_reports.py::test_a_job_cannot_forge_events_or_audit_entries",
+        "orchestrator/jobs/loop/test_hostile_reports.py::test_a_flood_of_events_is_stopped",
         "api/pages/test_job_text.py::test_each_text_of_a_job_is_marked",
     ],
 }

@@ -27,16 +27,16 @@ from keepstep.client.errors import SettingsError
 from keepstep.client.transport import build_ssl_context
 from keepstep.frameworks.registry import BASES, format_choices
 from orchestrator import maintenance, state_folder
-from orchestrator.adapters.ray import tls
-from orchestrator.adapters.ray.cluster import cluster_record, embedded_cluster
-from orchestrator.adapters.ray.cluster.cluster_network import resolve_host
-from orchestrator.adapters.ray.existing_cluster import check_reachable
-from orchestrator.adapters.storage import access
-from orchestrator.adapters.storage.access import inspect_isolation
-from orchestrator.core.access.isolation import forbids_root, isolation_gaps
+from orchestrator.accounts.rules.isolation import forbids_root, isolation_gaps
+from orchestrator.cluster import tls
+from orchestrator.cluster.existing_cluster import check_reachable
+from orchestrator.cluster.processes import cluster_record, embedded_cluster
+from orchestrator.cluster.processes.cluster_network import resolve_host
 from orchestrator.errors import Locked, Unavailable
 from orchestrator.settings import ServerSettings, secrets_keys
 from orchestrator.state_folder import KEY_FILE
+from orchestrator.storage import access
+from orchestrator.storage.access import inspect_isolation
 from workers.health.admission import (
     GIB,
     AdmissionError,

@@ -13,13 +13,13 @@ from api.joining import membership
 from keepstep.client.errors import SettingsError
 from keepstep.common.formatting.units import format_names
 from orchestrator import maintenance
-from orchestrator.adapters.ray.cluster import embedded_cluster
-from orchestrator.adapters.ray.existing_cluster import check_reachable
-from orchestrator.adapters.ray.node_survey import survey_nodes
-from orchestrator.adapters.storage.location_check import MARKERS_FOLDER
-from orchestrator.core.nodes.names import HEAD
+from orchestrator.cluster.existing_cluster import check_reachable
+from orchestrator.cluster.node_survey import survey_nodes
+from orchestrator.cluster.processes import embedded_cluster
 from orchestrator.errors import Unavailable
+from orchestrator.nodes.model.names import HEAD
 from orchestrator.settings import ServerSettings
+from orchestrator.storage.location_check import MARKERS_FOLDER
 from workers.health.admission import AdmissionError, Finding, run_check
 from workers.health.inspector import examine_machine
 from workers.health.storage_proof import StorageUnusable, build_not_shared_error, require_writable

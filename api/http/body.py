@@ -13,7 +13,7 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from api.http.errors import HttpError
 from keepstep.common.validation.limits import MAX_PACKED
-from orchestrator.core.spec.value_types import make_spec_error
+from orchestrator.jobs.spec.value_types import make_spec_error
 
 MAX_JSON_BYTES = 1024 * 1024
 MULTIPART = "multipart/form-data"

@@ -18,13 +18,6 @@ from starlette.exceptions import HTTPException
 from starlette.requests import ClientDisconnect
 
 from keepstep.schemas import FieldProblem, Problem
-from orchestrator.adapters.storage.code_archives import BadBundleError, BundleTooLargeError
-from orchestrator.core.spec.errors import (
-    MAX_PROBLEMS,
-    InvalidSpecError,
-    describe_errors,
-    describe_field_error,
-)
 from orchestrator.errors import (
     BadCursorError,
     ForbiddenError,
@@ -35,6 +28,13 @@ from orchestrator.errors import (
     UnreadableRecordError,
     VersionConflictError,
 )
+from orchestrator.jobs.spec.errors import (
+    MAX_PROBLEMS,
+    InvalidSpecError,
+    describe_errors,
+    describe_field_error,
+)
+from orchestrator.storage.code_archives import BadBundleError, BundleTooLargeError
 
 log = logging.getLogger(__name__)
 MEDIA_TYPE = "application/problem+json"

@@ -29,13 +29,13 @@ from api.http.timestamps import format_utc
 from api.joining import messages
 from api.joining.tokens import LIFETIME_S, JoinToken, compute_pin, parse_token
 from keepstep.schemas import Invitation
-from orchestrator.adapters.ray.cluster.cluster_record import ClusterRecord
-from orchestrator.adapters.ray.existing_cluster import split_address
+from orchestrator.accounts.model.permissions import FIRST_ADMIN, AuditRecord
+from orchestrator.accounts.principal import Principal, first_admin
 from orchestrator.bootstrap import ControlPlane
-from orchestrator.core.access.permissions import FIRST_ADMIN, AuditRecord
-from orchestrator.core.model.entities import Node, NodeState
+from orchestrator.cluster.existing_cluster import split_address
+from orchestrator.cluster.processes.cluster_record import ClusterRecord
 from orchestrator.errors import RefusedError, Unavailable
-from orchestrator.principal import Principal, first_admin
+from orchestrator.nodes.model.node import Node, NodeState
 from orchestrator.settings import ServerSettings, access_token
 from workers.health import admission, storage_proof
 from workers.health.admission import AdmissionError, run_check

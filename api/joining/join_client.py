@@ -13,9 +13,9 @@ from api.joining import messages
 from api.joining.membership import StoredMembership
 from api.joining.pinned_server import PinnedServer
 from keepstep.client.errors import SettingsError
-from orchestrator.adapters.ray.cluster.capacity import machine_name
-from orchestrator.adapters.ray.cluster.ray_node import MachineOptions
-from orchestrator.adapters.ray.existing_cluster import split_address
+from orchestrator.cluster.existing_cluster import split_address
+from orchestrator.cluster.processes.capacity import machine_name
+from orchestrator.cluster.processes.ray_node import MachineOptions
 from workers.health import admission, storage_proof
 from workers.health.admission import AdmissionError, Finding, run_check
 from workers.system.ray_tls import list_local_hosts

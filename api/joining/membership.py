@@ -15,8 +15,8 @@ from pydantic import BaseModel, Field, ValidationError
 from api.joining.tokens import GET_A_NEW_LINE
 from keepstep.client.discovery import MEMBERSHIP_FILE
 from keepstep.client.errors import SettingsError
-from orchestrator.adapters.ray.cluster.capacity import read_machine_id
-from orchestrator.adapters.ray.cluster.ray_node import MachineOptions
+from orchestrator.cluster.processes.capacity import read_machine_id
+from orchestrator.cluster.processes.ray_node import MachineOptions
 from orchestrator.state_folder import prepare_state_dir
 from workers.system.private_files import lock_file, replace_private
 

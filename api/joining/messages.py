@@ -9,7 +9,7 @@ from typing import Annotated
 
 from pydantic import BaseModel, Field
 
-from orchestrator.core.spec.value_types import Visible
+from orchestrator.jobs.spec.value_types import Visible
 from workers.health.storage_proof import NONCE_PATTERN
 
 FACTS, STORAGE, JOIN = PATHS = ("/api/v1/join/facts", "/api/v1/join/storage", "/api/v1/join")

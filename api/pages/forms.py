@@ -12,7 +12,7 @@ from pydantic import ValidationError
 from api.http import body
 from api.http.errors import HttpError
 from api.security import sessions
-from orchestrator.core.spec.errors import InvalidSpecError, list_field_errors
+from orchestrator.jobs.spec.errors import InvalidSpecError, list_field_errors
 
 UPLOADED_FILE_KEY = "keepstep.file"  # key in the scope of a request
 

@@ -12,8 +12,8 @@ from api.pages import assets, formats
 from api.security import auth, sessions
 from keepstep.common.formatting.speed import format_speed
 from keepstep.common.formatting.units import format_amount
-from orchestrator.core.access.permissions import Permission
-from orchestrator.core.model.states import FINAL
+from orchestrator.accounts.model.permissions import Permission
+from orchestrator.jobs.model.states import FINAL
 
 POLL = "KeepStep-Poll"  # request header of the script's polls
 FILTERS = (

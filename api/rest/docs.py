@@ -22,7 +22,7 @@ from pydantic import TypeAdapter
 from api.rest import examples
 from api.rest.openapi import describe_fields, name_enums
 from keepstep.schemas import Problem
-from orchestrator.core.spec.job_spec import JobSpec
+from orchestrator.jobs.spec.job_spec import JobSpec
 
 SCRIPT = (
     'SwaggerUIBundle({url: "openapi.json", dom_id: "#page", '

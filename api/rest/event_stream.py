@@ -13,7 +13,7 @@ from fastapi.concurrency import run_in_threadpool
 
 from api.http.streaming import ALIVE_S, KEEPALIVE_COMMENT, format_sse_event
 from api.rest.serializers.jobs import serialize_event
-from orchestrator.core.model.entities import Job
+from orchestrator.jobs.model.entities import Job
 from orchestrator.use_cases import UseCases
 
 POLL_S = 0.5

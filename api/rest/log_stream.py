@@ -31,7 +31,8 @@ from api.http.streaming import ALIVE_S, KEEPALIVE_COMMENT, format_sse_event
 from api.http.timestamps import format_log_time
 from api.rest.serializers.jobs import describe_protection
 from keepstep.common.formatting.log_lines import NO_TIME, label_line
-from orchestrator.adapters.storage.logs import (
+from orchestrator.jobs.model.entities import Job
+from orchestrator.storage.logs import (
     LONGEST_LINE,
     LogChunk,
     LogFile,
@@ -43,7 +44,6 @@ from orchestrator.adapters.storage.logs import (
     read_log,
     split_lines,
 )
-from orchestrator.core.model.entities import Job
 from workers.logs.progress_bars import render_line
 
 POLL_S = 0.2

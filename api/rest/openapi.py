@@ -17,10 +17,10 @@ from keepstep import schemas
 from keepstep.protocol.protection import ProtectionLevel
 from keepstep.protocol.report import RankPhase, Source
 from keepstep.protocol.verification import Verification
-from orchestrator.core.access.permissions import UserRole
-from orchestrator.core.model.entities import DesiredNodeState, NodeState
-from orchestrator.core.model.states import AttemptState, JobState
-from orchestrator.core.nodes.advice import NodeStatus
+from orchestrator.accounts.model.permissions import UserRole
+from orchestrator.jobs.model.states import AttemptState, JobState
+from orchestrator.nodes.model.node import DesiredNodeState, NodeState
+from orchestrator.nodes.rules.advice import NodeStatus
 from workers.contract.health import CheckLevel, CheckStatus, ConditionStatus, HealthAction, Severity
 from workers.contract.messages import FailureClass, Outcome, RankState
 

@@ -31,11 +31,11 @@ from keepstep.client.submission import job_file
 from keepstep.common.validation.limits import MAX_ENTRIES, MAX_PACKED, MAX_UNPACKED
 from keepstep.common.validation.secret_detection import find_written_secret
 from keepstep.schemas import FieldProblem
-from orchestrator.adapters.storage.code_archives import StagedBundle, stage_bundle
-from orchestrator.core.spec.errors import InvalidSpecError, list_field_errors
-from orchestrator.core.spec.job_spec import JobSpec
-from orchestrator.core.spec.value_types import SUBMITTED
-from orchestrator.core.submission.default_framework import choose_framework_fields
+from orchestrator.jobs.rules.submission.default_framework import choose_framework_fields
+from orchestrator.jobs.spec.errors import InvalidSpecError, list_field_errors
+from orchestrator.jobs.spec.job_spec import JobSpec
+from orchestrator.jobs.spec.value_types import SUBMITTED
+from orchestrator.storage.code_archives import StagedBundle, stage_bundle
 from orchestrator.use_cases import UseCases
 from workers.preparation.bundle import open_bundle
 

@@ -37,9 +37,9 @@ from api.joining.messages import PATHS as JOIN_PATHS
 from api.joining.tokens import GET_A_NEW_LINE
 from api.security import credentials, permissions, sessions
 from keepstep.common.validation.limits import REASON_HEADER
-from orchestrator.core.access.permissions import AuditRecord
+from orchestrator.accounts.model.permissions import AuditRecord
+from orchestrator.accounts.principal import Principal
 from orchestrator.errors import ForbiddenError, RefusedError, Unavailable
-from orchestrator.principal import Principal
 
 log = logging.getLogger(__name__)
 LOGIN = "/login"

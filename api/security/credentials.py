@@ -19,11 +19,11 @@ from fastapi.concurrency import run_in_threadpool
 from starlette.requests import Request
 
 from api.security import sessions
+from orchestrator.accounts.model.permissions import AuditRecord
+from orchestrator.accounts.principal import Principal, first_admin
+from orchestrator.accounts.service.users import SECRET
 from orchestrator.bootstrap import ControlPlane
-from orchestrator.core.access.permissions import AuditRecord
 from orchestrator.errors import Unavailable
-from orchestrator.principal import Principal, first_admin
-from orchestrator.services.accounts.users import SECRET
 
 log = logging.getLogger(__name__)
 REFUSE_S = 1.0  # delay of a refusal, which slows down guessing

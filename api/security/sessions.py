@@ -16,9 +16,9 @@ from starlette.datastructures import Headers
 from starlette.requests import Request
 from starlette.types import Scope
 
-from orchestrator.adapters.db.store import SqlStore
+from orchestrator.accounts.principal import Principal
 from orchestrator.clock import WallClock
-from orchestrator.principal import Principal
+from orchestrator.jobs.store.sql_store import SqlStore
 
 SESSION_S = 7 * 24 * 3600
 LINK_S = 5 * 60

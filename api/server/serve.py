@@ -37,8 +37,8 @@ from api.server.tls import ensure_certificate
 from keepstep.client.errors import SettingsError
 from keepstep.schemas import Invitation
 from orchestrator import bootstrap
-from orchestrator.adapters.ray.cluster import embedded_cluster
-from orchestrator.adapters.ray.cluster.cluster_network import resolve_host
+from orchestrator.cluster.processes import embedded_cluster
+from orchestrator.cluster.processes.cluster_network import resolve_host
 from orchestrator.settings import ServerSettings, access_token
 from orchestrator.state_folder import prepare_state_dir
 from workers.system.private_files import private_opener

@@ -3,7 +3,7 @@
 import signal
 import sys
 
-from orchestrator.adapters.ray.cluster import node_processes
+from orchestrator.cluster.processes import node_processes
 
 address, cpus = sys.argv[1:]
 options = {"node_ip_address": "127.0.0.1", "object_store_memory": 200 << 20, "dashboard_agent_listen_port": 0}

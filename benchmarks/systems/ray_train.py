@@ -12,7 +12,7 @@ from pathlib import Path
 
 import psutil
 
-from orchestrator.adapters.ray.session import ray_environment
+from orchestrator.cluster.session import ray_environment
 from systems.system import SCRIPTS, START_LIMIT_S, Job, Service, environment, free_port, program, wait_for
 
 CPUS = 8

@@ -25,13 +25,14 @@ from api.security.single_sign_on import OidcProvider
 from api.server.app import create_app
 from api.server.serve import build_uvicorn_config
 from keepstep.cli.main import add_server_commands
-from orchestrator.adapters.db.engine import open_engine
-from orchestrator.adapters.db.repositories.leases import take_lease
-from orchestrator.adapters.db.store import SqlStore
+from orchestrator.accounts.service.job_users import JobUsers
 from orchestrator.bootstrap import ControlPlane, assemble_control_plane
-from orchestrator.core.model.entities import GroupView, Node
+from orchestrator.database.engine import open_engine
+from orchestrator.database.leases import take_lease
 from orchestrator.errors import Unavailable
-from orchestrator.services.accounts.job_users import JobUsers
+from orchestrator.jobs.model.entities import GroupView
+from orchestrator.jobs.store.sql_store import SqlStore
+from orchestrator.nodes.model.node import Node
 from orchestrator.settings import load_server_settings, secrets_keys
 from workers.contract.assignment import Assignment
 from workers.contract.group_spec import GroupSpec

@@ -8,8 +8,8 @@ from pathlib import Path
 from typing import Any
 
 from keepstep.client.transport import HttpTransport, StreamEvent
-from orchestrator.core.actions import JobUpdate
-from orchestrator.core.model.states import JobState
+from orchestrator.jobs.model.actions import JobUpdate
+from orchestrator.jobs.model.states import JobState
 from tests.api.conftest import TOKEN, Running
 from workers.logs.timestamps import RECORD
 

@@ -13,7 +13,7 @@ import pytest
 import keepstep
 from api.http.errors import CODES
 from docs import generate
-from orchestrator.core.lifecycle.allowed_requests import REFUSALS
+from orchestrator.jobs.rules.lifecycle.allowed_requests import REFUSALS
 from tests.api.conftest import Running
 
 ROOT = Path(__file__).parents[2]

@@ -66,7 +66,7 @@ class Fuse:
 
 def lay(fuse: Fuse) -> None:
     """Ray reads its settings when it is imported, which the driver does once it knows them."""
-    from orchestrator.adapters.ray import session
+    from orchestrator.cluster import session
 
     connect = session.connect
 
@@ -87,7 +87,7 @@ def lay(fuse: Fuse) -> None:
 
 
 def drive(folder: Path) -> None:
-    from orchestrator.adapters.ray.driver import program as driver
+    from orchestrator.cluster.driver import program as driver
 
     lay(Fuse(folder, CALLS[len(BY_THE_SERVER) :], os.getppid()))
     driver.main()
@@ -95,7 +95,7 @@ def drive(folder: Path) -> None:
 
 def serve(folder: Path) -> None:
     from keepstep.cli.main import main
-    from orchestrator.adapters.ray.driver import client
+    from orchestrator.cluster.driver import client
 
     fuse = Fuse(folder, BY_THE_SERVER, os.getpid())
     DefaultDialect.do_commit = fuse.around("commit", DefaultDialect.do_commit)  # type: ignore[method-assign]

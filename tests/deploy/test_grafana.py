@@ -23,8 +23,8 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from tests import simulated_server
 from tests.api.conftest import NoCluster, serving
-from tests.orchestrator.adapters.db.values import full_step, new_job, submitted
-from tests.orchestrator.core.nodes.fleet import Fleet, fault
+from tests.orchestrator.database.values import full_step, new_job, submitted
+from tests.orchestrator.nodes.fleet import Fleet, fault
 
 ROOT = Path(__file__).parents[2]
 FOLDER = ROOT / "deploy" / "grafana"

@@ -20,7 +20,7 @@ from api.cli.commands.server import DOWN_SIGNAL, choose_exit_code
 from api.cli.service import systemd, units
 from api.cli.service.systemd import PROGRAM
 from api.joining import membership
-from orchestrator.adapters.ray.cluster.ray_node import MachineOptions
+from orchestrator.cluster.processes.ray_node import MachineOptions
 from tests.cluster.conftest import KEEPSTEP, wait_for
 from tests.cluster.hosts import NEEDS_HOSTS, Hosts, booted
 

@@ -12,16 +12,16 @@ from pydantic_core import to_jsonable_python
 from api.rest.serializers.jobs import serialize_attempt, serialize_checkpoint, serialize_event, serialize_incident, serialize_rank
 from keepstep.protocol.reasons import Reason
 from keepstep.protocol.report import RankPhase, StepTimes
-from orchestrator.adapters.db.store import _require_readable
-from orchestrator.core.actions import JobUpdate
-from orchestrator.core.lifecycle.report_validation import validate_views
-from orchestrator.core.model.entities import Attempt, ClusterView, GroupPresence, GroupView, Job, TrackedCheckpoint
-from orchestrator.core.plan import plan_jobs
+from orchestrator.jobs.model.actions import JobUpdate
+from orchestrator.jobs.model.entities import Attempt, ClusterView, GroupPresence, GroupView, Job, TrackedCheckpoint
+from orchestrator.jobs.rules.lifecycle.report_validation import validate_views
+from orchestrator.jobs.rules.plan import plan_jobs
+from orchestrator.jobs.store.sql_store import _require_readable
 from tests.api.conftest import Running, cluster, server  # noqa: F401 (fixtures)
 from tests.api.pages.conftest import Visitor, visitor  # noqa: F401
 from tests.fuzz.mutations import input_counts, mutate_value, seeded
 from tests.orchestrator import make
-from tests.orchestrator.adapters.db.placed_jobs import NODES, START, Placed, sheet
+from tests.orchestrator.database.placed_jobs import NODES, START, Placed, sheet
 from tests.workers.make import error
 from workers.contract import messages
 from workers.contract.messages import FailureClass, FollowUp, GroupPhase, Outcome, RankReport, RankState

@@ -11,10 +11,10 @@ import numpy as np
 import pytest
 
 from api.http.timestamps import format_log_time
-from orchestrator.adapters.storage import logs
 from orchestrator.errors import RefusedError
-from orchestrator.services.jobs.results.files import JobFileReader
-from orchestrator.services.jobs.results.metric_history import MetricHistory
+from orchestrator.storage import logs
+from orchestrator.storage.files import JobFileReader
+from orchestrator.storage.metric_history import MetricHistory
 from tests.fuzz.mutations import input_counts, mutate_bytes, mutate_json, seeded
 from workers.files.index import FileVersion, MirrorIndex
 from workers.logs.timestamps import RECORD

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from keepstep.protocol.report import StepTimes
-from orchestrator.core.insights.bottleneck import BottleneckVerdict, find_bottleneck
-from orchestrator.core.model.entities import Attempt
-from orchestrator.core.model.states import AttemptState
-from orchestrator.core.spec.job_spec import JobSpec
+from orchestrator.jobs.model.entities import Attempt
+from orchestrator.jobs.model.states import AttemptState
+from orchestrator.jobs.rules.insights.bottleneck import BottleneckVerdict, find_bottleneck
+from orchestrator.jobs.spec.job_spec import JobSpec
 from workers.contract.messages import RankReport, RankState
 
 

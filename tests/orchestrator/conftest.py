@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from orchestrator.adapters.db.store import SqlStore
+from orchestrator.jobs.store.sql_store import SqlStore
 from tests.orchestrator.control_plane import Place
 
 

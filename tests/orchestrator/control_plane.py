@@ -9,29 +9,29 @@ from typing import Any
 
 from cryptography.fernet import Fernet
 
-from orchestrator.adapters.db.repositories.leases import take_lease
-from orchestrator.adapters.db.store import SqlStore
-from orchestrator.adapters.storage.checkpoints import StoredCheckpoints
-from orchestrator.adapters.vault import FernetVault
-from orchestrator.core.ledger.prices import Price
-from orchestrator.core.model.entities import Job
-from orchestrator.core.model.workloads import SchedulerConfig
-from orchestrator.core.notifications.receivers import NotificationReceiver
-from orchestrator.loop.cost_pass import CostPass
-from orchestrator.loop.reconciler import Reconciler
-from orchestrator.services.jobs.checkpoint_inventory import InventoryUpdater
-from orchestrator.services.jobs.deletion import DeletionService
-from orchestrator.services.jobs.drills import DrillService
-from orchestrator.services.jobs.inputs import InputChecks
-from orchestrator.services.jobs.planning import JobPlanner
-from orchestrator.services.jobs.references import DataReferences
-from orchestrator.services.jobs.results.costs import CostService
-from orchestrator.services.jobs.service import JobService
-from orchestrator.services.jobs.submission import SubmissionService
-from orchestrator.services.jobs.validation import SpecValidator
-from orchestrator.services.node_service import NodeService
-from orchestrator.services.observer import ClusterObserver
-from orchestrator.services.secrets import JobSecrets
+from orchestrator.costs.rules.prices import Price
+from orchestrator.costs.service.cost_pass import CostPass
+from orchestrator.costs.service.costs import CostService
+from orchestrator.database.leases import take_lease
+from orchestrator.database.vault import FernetVault
+from orchestrator.jobs.loop.reconciler import Reconciler
+from orchestrator.jobs.model.entities import Job
+from orchestrator.jobs.service.checkpoint_inventory import InventoryUpdater
+from orchestrator.jobs.service.deletion import DeletionService
+from orchestrator.jobs.service.drills import DrillService
+from orchestrator.jobs.service.inputs import InputChecks
+from orchestrator.jobs.service.observer import ClusterObserver
+from orchestrator.jobs.service.references import DataReferences
+from orchestrator.jobs.service.secrets import JobSecrets
+from orchestrator.jobs.service.service import JobService
+from orchestrator.jobs.service.submission import SubmissionService
+from orchestrator.jobs.service.validation import SpecValidator
+from orchestrator.jobs.store.sql_store import SqlStore
+from orchestrator.nodes.service.nodes import NodeService
+from orchestrator.notifications.rules.receivers import NotificationReceiver
+from orchestrator.scheduling.model.workloads import SchedulerConfig
+from orchestrator.scheduling.service import JobPlanner
+from orchestrator.storage.checkpoints import StoredCheckpoints
 from tests.orchestrator.make import ROOTS, spec
 from tests.simulation.clock import Dice, SimClock, at_once
 from tests.simulation.cluster import SimCluster

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from typing import Any
 
-from orchestrator.core.lifecycle.group_spec import StorageLayout
-from orchestrator.core.model.absence import AbsenceKind, GroupAbsence
-from orchestrator.core.model.entities import Attempt, GroupPresence, GroupView, Job, Node, NodeState
-from orchestrator.core.model.states import AttemptState, JobState
-from orchestrator.core.spec.job_spec import JobSpec
-from orchestrator.principal import first_admin
+from orchestrator.accounts.principal import first_admin
+from orchestrator.jobs.model.absence import AbsenceKind, GroupAbsence
+from orchestrator.jobs.model.entities import Attempt, GroupPresence, GroupView, Job
+from orchestrator.jobs.model.states import AttemptState, JobState
+from orchestrator.jobs.rules.lifecycle.group_spec import StorageLayout
+from orchestrator.jobs.spec.job_spec import JobSpec
+from orchestrator.nodes.model.node import Node, NodeState
 from workers.contract.messages import GroupPhase, GroupReport, NodePlace
 
 NOW = 1_800_000_000.0

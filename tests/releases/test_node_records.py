@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 from pydantic import TypeAdapter
 
-from orchestrator.core.nodes.records import NodeRecord
-from tests.orchestrator.core.nodes.fleet import fault
+from orchestrator.nodes.model.records import NodeRecord
+from tests.orchestrator.nodes.fleet import fault
 from tests.releases.upgrades import upgrade_with
 
 pytestmark = pytest.mark.slow

@@ -23,18 +23,18 @@ import sqlalchemy as sa
 from alembic import command
 
 from orchestrator import maintenance
-from orchestrator.adapters.db.engine import open_engine
-from orchestrator.adapters.db.schema import _build_alembic_config, upgrade_schema
-from orchestrator.adapters.db.store import SqlStore
-from orchestrator.core.ledger.prices import Price
-from orchestrator.core.lifecycle.chains import decide_chained_job
-from orchestrator.core.model.cost_limits import CostLimit
-from orchestrator.core.model.entities import Job
-from orchestrator.core.spec.inputs import JobOutput
-from orchestrator.services.jobs.results.costs import CostService
+from orchestrator.costs.model.cost_limits import CostLimit
+from orchestrator.costs.rules.prices import Price
+from orchestrator.costs.service.costs import CostService
+from orchestrator.database.engine import open_engine
+from orchestrator.database.schema import _build_alembic_config, upgrade_schema
+from orchestrator.jobs.model.entities import Job
+from orchestrator.jobs.rules.lifecycle.chains import decide_chained_job
+from orchestrator.jobs.spec.inputs import JobOutput
+from orchestrator.jobs.store.sql_store import SqlStore
 from orchestrator.settings import ServerSettings
 from tests.api.conftest import NoCluster, serving
-from tests.orchestrator.adapters.db.conftest import postgres  # noqa: F401, a fixture for here too
+from tests.orchestrator.database.conftest import postgres  # noqa: F401, a fixture for here too
 from tests.simulation.clock import SimClock
 
 pytestmark = pytest.mark.slow

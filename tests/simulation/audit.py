@@ -5,12 +5,12 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 
-from orchestrator.adapters.db.repositories.ledger import SqlLedger
-from orchestrator.core.actions import JobUpdate
-from orchestrator.core.ledger.booking import BILLED_STATES
-from orchestrator.core.ledger.totals import LedgerQuery
-from orchestrator.core.model.entities import Attempt
-from orchestrator.core.model.periods import BucketAmounts, add_buckets
+from orchestrator.costs.model.periods import BucketAmounts, add_buckets
+from orchestrator.costs.rules.booking import BILLED_STATES
+from orchestrator.costs.rules.totals import LedgerQuery
+from orchestrator.costs.store.ledger import SqlLedger
+from orchestrator.jobs.model.actions import JobUpdate
+from orchestrator.jobs.model.entities import Attempt
 from tests.simulation.checks import Violation
 from tests.simulation.cluster import Key, SimCluster
 

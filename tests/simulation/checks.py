@@ -10,11 +10,11 @@ from contextlib import closing
 from typing import Any
 
 from keepstep.protocol.reasons import Reason
-from orchestrator.core.actions import JobUpdate
-from orchestrator.core.model.entities import Attempt, Job
-from orchestrator.core.model.states import ATTEMPT_TRANSITIONS, TRANSITIONS, AttemptState, JobState
-from orchestrator.core.model.stops import StopCause
 from orchestrator.errors import Unavailable
+from orchestrator.jobs.model.actions import JobUpdate
+from orchestrator.jobs.model.entities import Attempt, Job
+from orchestrator.jobs.model.states import ATTEMPT_TRANSITIONS, TRANSITIONS, AttemptState, JobState
+from orchestrator.jobs.model.stops import StopCause
 from tests.simulation.clock import Crash, Dice
 from tests.simulation.storage import Storage
 from workers.contract.messages import Incident

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-from orchestrator.core.model.entities import Attempt, DesiredNodeState, GroupPresence, GroupView, Node, NodeState
 from orchestrator.errors import LeaseLost, Unavailable
+from orchestrator.jobs.model.entities import Attempt, GroupPresence, GroupView
+from orchestrator.nodes.model.node import DesiredNodeState, Node, NodeState
 from tests.simulation.clock import Crash, Dice, SimClock
 from tests.simulation.group import SimGroup
 from tests.simulation.leftovers import LeftoverMemory

@@ -11,32 +11,32 @@ from typing import Any
 
 from sqlalchemy import Engine
 
-from orchestrator.adapters.db.engine import open_engine
-from orchestrator.adapters.db.repositories.leases import ServerLease, take_lease
-from orchestrator.adapters.db.schema import upgrade_schema
-from orchestrator.adapters.db.store import SqlStore
-from orchestrator.adapters.storage.checkpoints import StoredCheckpoints
-from orchestrator.adapters.vault import FernetVault
-from orchestrator.core.lifecycle.group_spec import StorageLayout
-from orchestrator.core.model.entities import Job
-from orchestrator.core.model.states import AttemptState, JobState
-from orchestrator.core.model.stops import StopCause
-from orchestrator.core.model.workloads import SchedulerConfig
-from orchestrator.core.spec.job_spec import JobSpec
+from orchestrator.costs.service.costs import CostService
+from orchestrator.database.engine import open_engine
+from orchestrator.database.leases import ServerLease, take_lease
+from orchestrator.database.schema import upgrade_schema
+from orchestrator.database.vault import FernetVault
 from orchestrator.errors import RefusedError, Unavailable
-from orchestrator.loop.node_pass import NodePass
-from orchestrator.loop.reconciler import Reconciler
-from orchestrator.services.jobs.checkpoint_inventory import InventoryUpdater
-from orchestrator.services.jobs.deletion import DeletionService
-from orchestrator.services.jobs.inputs import InputChecks
-from orchestrator.services.jobs.planning import JobPlanner
-from orchestrator.services.jobs.references import DataReferences
-from orchestrator.services.jobs.results.costs import CostService
-from orchestrator.services.jobs.service import JobService
-from orchestrator.services.jobs.submission import SubmissionService
-from orchestrator.services.jobs.validation import SpecValidator
-from orchestrator.services.observer import ClusterObserver
-from orchestrator.services.secrets import JobSecrets
+from orchestrator.jobs.loop.reconciler import Reconciler
+from orchestrator.jobs.model.entities import Job
+from orchestrator.jobs.model.states import AttemptState, JobState
+from orchestrator.jobs.model.stops import StopCause
+from orchestrator.jobs.rules.lifecycle.group_spec import StorageLayout
+from orchestrator.jobs.service.checkpoint_inventory import InventoryUpdater
+from orchestrator.jobs.service.deletion import DeletionService
+from orchestrator.jobs.service.inputs import InputChecks
+from orchestrator.jobs.service.observer import ClusterObserver
+from orchestrator.jobs.service.references import DataReferences
+from orchestrator.jobs.service.secrets import JobSecrets
+from orchestrator.jobs.service.service import JobService
+from orchestrator.jobs.service.submission import SubmissionService
+from orchestrator.jobs.service.validation import SpecValidator
+from orchestrator.jobs.spec.job_spec import JobSpec
+from orchestrator.jobs.store.sql_store import SqlStore
+from orchestrator.nodes.service.node_pass import NodePass
+from orchestrator.scheduling.model.workloads import SchedulerConfig
+from orchestrator.scheduling.service import JobPlanner
+from orchestrator.storage.checkpoints import StoredCheckpoints
 from tests.simulation.audit import Audit
 from tests.simulation.checks import CheckedStore, Violation, check_labels, check_lost_steps, check_verdict
 from tests.simulation.clock import Crash, Dice, JumpyClock, SimClock, at_once

@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from orchestrator.core.model.entities import Job
-from orchestrator.core.model.states import JobState
+from orchestrator.jobs.model.entities import Job
+from orchestrator.jobs.model.states import JobState
 from tests.simulation.driver import ENDLESS, Run
 from tests.simulation.group import CHECKPOINT_EVERY, SimGroup
 from tests.simulation.step_logs import Start

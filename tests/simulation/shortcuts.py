@@ -7,17 +7,17 @@ from dataclasses import replace
 import pytest
 from sqlalchemy import select
 
-from orchestrator.adapters.db.results import decode_readable_rows
-from orchestrator.adapters.db.store import SqlStore
-from orchestrator.adapters.db.tables import ATTEMPTS, JOBS
-from orchestrator.core import plan
-from orchestrator.core.actions import ReconcilePlan
-from orchestrator.core.lifecycle.group_spec import StorageLayout
-from orchestrator.core.model.entities import Attempt, ClusterView, Job
-from orchestrator.core.model.states import AttemptState
-from orchestrator.core.placement import grants
-from orchestrator.core.plan import plan_jobs
-from orchestrator.loop import reconciler
+from orchestrator.database.results import decode_readable_rows
+from orchestrator.database.tables import ATTEMPTS, JOBS
+from orchestrator.jobs.loop import reconciler
+from orchestrator.jobs.model.actions import ReconcilePlan
+from orchestrator.jobs.model.entities import Attempt, ClusterView, Job
+from orchestrator.jobs.model.states import AttemptState
+from orchestrator.jobs.rules import plan
+from orchestrator.jobs.rules.lifecycle.group_spec import StorageLayout
+from orchestrator.jobs.rules.plan import plan_jobs
+from orchestrator.jobs.store.sql_store import SqlStore
+from orchestrator.scheduling.rules import grants
 from tests.simulation.checks import Violation
 
 _open_jobs = SqlStore.open_jobs

@@ -9,14 +9,14 @@ from typing import Any
 
 import pytest
 
-from orchestrator.adapters.db import store
-from orchestrator.core.ledger import booking
-from orchestrator.core.lifecycle import transitions
-from orchestrator.core.lifecycle.decision import JobDecision
-from orchestrator.core.model.absence import OVER_AFTER_S, AbsenceKind, GroupAbsence
-from orchestrator.core.model.entities import GroupPresence, GroupView
-from orchestrator.core.model.node_labels import NodeSelector
-from orchestrator.core.model.states import AttemptState, JobState
+from orchestrator.costs.rules import booking
+from orchestrator.jobs.model.absence import OVER_AFTER_S, AbsenceKind, GroupAbsence
+from orchestrator.jobs.model.entities import GroupPresence, GroupView
+from orchestrator.jobs.model.states import AttemptState, JobState
+from orchestrator.jobs.rules.lifecycle import transitions
+from orchestrator.jobs.rules.lifecycle.decision import JobDecision
+from orchestrator.jobs.store import sql_store
+from orchestrator.nodes.model.labels import NodeSelector
 from tests.simulation.checks import Violation
 from tests.simulation.driver import Run
 from tests.simulation.group import SLOW_FENCE_S
@@ -67,7 +67,7 @@ def a_lost_attempt_ends_the_job(patch: pytest.MonkeyPatch) -> None:
 
 
 def the_database_takes_an_old_fence(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(store, "guard_lease", lambda connection, fence: None)
+    patch.setattr(sql_store, "guard_lease", lambda connection, fence: None)
 
 
 def a_lost_node_is_replaced_at_once(patch: pytest.MonkeyPatch) -> None:

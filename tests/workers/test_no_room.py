@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from keepstep.protocol.reasons import Reason
-from orchestrator.core.nodes.suspects import gives_strike
+from orchestrator.nodes.rules.suspects import gives_strike
 from tests.workers.local_ranks import ranked
 from tests.workers.make import NOW, group
 from workers.contract.messages import FailureClass, RankReport

@@ -10,10 +10,10 @@ from pathlib import Path
 
 import pytest
 
-from orchestrator.core.actions import JobUpdate
-from orchestrator.core.lifecycle import overdue_saves
-from orchestrator.core.model.entities import GroupPresence, GroupView
-from orchestrator.core.notifications.messages import build_job_notifications
+from orchestrator.jobs.model.actions import JobUpdate
+from orchestrator.jobs.model.entities import GroupPresence, GroupView
+from orchestrator.jobs.rules.lifecycle import overdue_saves
+from orchestrator.notifications.rules.messages import build_job_notifications
 from tests.orchestrator import make
 from tests.orchestrator.decisions import look, running
 from tests.workers.local_agents import led_spec

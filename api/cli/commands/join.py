@@ -71,7 +71,7 @@ def join(
     """
     from api.cli.service import node as node_service
     from api.joining import join_client, membership
-    from orchestrator.adapters.ray.cluster.ray_node import MachineOptions
+    from orchestrator.cluster.processes.ray_node import MachineOptions
 
     say = (lambda _: None) if as_json else show.print_remark
     folder = _choose_service_folder(state_dir) if service else state_folder(state_dir)
@@ -118,7 +118,7 @@ def _run_member(folder: Path, as_json: bool, has_token: bool) -> None:
     `keepstep join`, which comes here again.
     """
     from api.joining import membership
-    from orchestrator.adapters.ray.cluster.ray_node import NodeOptions
+    from orchestrator.cluster.processes.ray_node import NodeOptions
 
     member = membership.load_membership(folder)
     environment = _node_environment()

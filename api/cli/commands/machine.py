@@ -15,7 +15,7 @@ from keepstep.cli.output import show
 from keepstep.client.errors import SettingsError
 
 if TYPE_CHECKING:
-    from orchestrator.adapters.ray.cluster.ray_node import NodeOptions, RunningNode
+    from orchestrator.cluster.processes.ray_node import NodeOptions, RunningNode
 
 NO_TLS_WARNING = (
     "warning: tokens and secrets cross the network in clear, "
@@ -103,7 +103,7 @@ def head(
     RAY_USE_TLS=1, RAY_AUTH_MODE=token and the same RAY_AUTH_TOKEN on all machines, or everyone in
     the network can run programs on them.
     """
-    from orchestrator.adapters.ray.cluster.ray_node import MachineOptions, NodeOptions
+    from orchestrator.cluster.processes.ray_node import MachineOptions, NodeOptions
 
     machine = MachineOptions(address, cpus, gpus, memory_gb, name=name)
     _announce_start(as_json)
@@ -132,7 +132,7 @@ def worker(
     On SIGTERM or Ctrl-C, its jobs save or move first. It waits while a save makes progress, or for
     at most KEEPSTEP_DRAIN_SECONDS if that is set.
     """
-    from orchestrator.adapters.ray.cluster.ray_node import MachineOptions, NodeOptions
+    from orchestrator.cluster.processes.ray_node import MachineOptions, NodeOptions
     from orchestrator.settings import load_server_settings
 
     cluster = cluster or load_server_settings().ray_address
@@ -157,7 +157,7 @@ def run_node(
 
     ``notify`` gets the head's address each time that the node has joined.
     """
-    from orchestrator.adapters.ray.cluster.node_supervisor import NodeSupervisor
+    from orchestrator.cluster.processes.node_supervisor import NodeSupervisor
 
     def announce(node: RunningNode) -> None:
         if notify:

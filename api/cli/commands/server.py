@@ -283,7 +283,7 @@ def _prints_to_journal() -> bool:
 
 
 def _explain_slow_start() -> None:
-    from orchestrator.machine_load import describe_overload
+    from orchestrator.cluster.machine_load import describe_overload
 
     show.print_remark(
         f"still starting: {describe_overload() or 'Ray takes longer than usual'}; "

@@ -23,7 +23,7 @@ from api.cli.gpu_doctor.checks import DetectedGpu
 from keepstep.common.formatting.units import format_bytes
 from keepstep.common.validation.secret_detection import find_secrets
 from keepstep.system.accelerators.vendors import VISIBILITY
-from orchestrator.adapters.ray.cluster.local_gpus import usable_gpus
+from orchestrator.cluster.processes.local_gpus import usable_gpus
 from workers.health.child_client import ChildCallError, ProbeProcess
 
 INVENTORY_S = 120  # a first import of torch from a network disk is slow

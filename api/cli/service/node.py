@@ -9,8 +9,8 @@ from pathlib import Path
 from api.cli.service import systemd, units
 from api.joining import join_client, membership, messages
 from api.joining.pinned_server import PinnedServer
-from orchestrator.adapters.ray.cluster import node_drain
-from orchestrator.adapters.ray.cluster.ray_node import MachineOptions
+from orchestrator.cluster.processes import node_drain
+from orchestrator.cluster.processes.ray_node import MachineOptions
 
 NOTICE_S = 5.0  # for the server to see that the node has left
 

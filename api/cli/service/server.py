@@ -19,9 +19,9 @@ from keepstep.client.discovery import ServerRecord, read_server_record, state_fo
 from keepstep.client.errors import SettingsError
 from keepstep.schemas import Invitation
 from orchestrator import maintenance
-from orchestrator.adapters.db.engine import sqlite_path
-from orchestrator.adapters.ray.cluster import embedded_cluster
-from orchestrator.adapters.ray.cluster.cluster_network import resolve_host
+from orchestrator.cluster.processes import embedded_cluster
+from orchestrator.cluster.processes.cluster_network import resolve_host
+from orchestrator.database.engine import sqlite_path
 from orchestrator.errors import Unavailable
 from orchestrator.settings import ServerSettings
 from orchestrator.state_folder import prepare_state_dir

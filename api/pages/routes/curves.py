@@ -19,8 +19,8 @@ from api.pages.views.curves import MAX_BANDS, JobCurve, build_comparison_chart
 from api.pages.views.timeline import TimelineCurve, choose_main_metric
 from api.rest.dependencies import InjectedUseCases
 from keepstep.schemas import FieldProblem
-from orchestrator.core.model.entities import Job
 from orchestrator.errors import Unavailable
+from orchestrator.jobs.model.entities import Job
 from orchestrator.use_cases import UseCases
 
 POINTS = 200  # of each curve

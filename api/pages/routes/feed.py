@@ -12,8 +12,8 @@ from api.pages.formats import DAY
 from api.pages.rendering import render_page
 from api.pages.views import feed
 from api.rest.dependencies import CursorParam, InjectedUseCases
-from orchestrator.core.insights.feed import FeedItem, FeedTopic, rank_overview
-from orchestrator.core.nodes.advice import NodeStatus
+from orchestrator.jobs.rules.insights.feed import FeedItem, FeedTopic, rank_overview
+from orchestrator.nodes.rules.advice import NodeStatus
 from orchestrator.use_cases import UseCases
 
 router = APIRouter()

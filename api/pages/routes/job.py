@@ -42,12 +42,12 @@ from api.rest.serializers.jobs import (
     serialize_jobs,
     serialize_rank,
 )
-from orchestrator.core.model.entities import Attempt, Job
-from orchestrator.core.model.states import JobState
+from orchestrator.costs.service.costs import JobLedger
 from orchestrator.errors import RefusedError, Unavailable
-from orchestrator.services.jobs.results.costs import JobLedger
-from orchestrator.services.jobs.results.files import JobFileEntry
-from orchestrator.services.jobs.results.metric_history import MetricHistory
+from orchestrator.jobs.model.entities import Attempt, Job
+from orchestrator.jobs.model.states import JobState
+from orchestrator.storage.files import JobFileEntry
+from orchestrator.storage.metric_history import MetricHistory
 from orchestrator.use_cases import UseCases
 from workers.contract.messages import Incident
 

@@ -17,7 +17,7 @@ from api.rest.routes.jobs import parse_labels
 from api.rest.serializers.costs import serialize_totals
 from api.rest.serializers.jobs import serialize_jobs
 from api.rest.serializers.nodes import serialize_alarms, serialize_nodes
-from orchestrator.core.model.states import ACTIVE, JobState
+from orchestrator.jobs.model.states import ACTIVE, JobState
 from orchestrator.use_cases import UseCases
 
 router = APIRouter()

@@ -18,8 +18,8 @@ from api.http.errors import HttpError
 from api.pages import forms
 from api.pages.rendering import redirect, render_page
 from api.security import auth, credentials, sessions, single_sign_on
+from orchestrator.accounts.principal import Principal
 from orchestrator.errors import Unavailable
-from orchestrator.principal import Principal
 
 HOME = "/jobs"
 SINGLE_SIGN_ON_S = 12 * 3600  # then the provider is asked again, which may have removed the user

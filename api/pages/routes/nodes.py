@@ -18,11 +18,11 @@ from api.rest.dependencies import CursorParam, InjectedUseCases
 from api.rest.routes.nodes import NodeRefParam, NodeRequest
 from api.rest.serializers.nodes import serialize_alarms, serialize_node, serialize_nodes
 from keepstep import schemas
-from orchestrator.core.model.entities import DesiredNodeState
-from orchestrator.core.nodes.records import DAY
-from orchestrator.core.spec.errors import InvalidSpecError
 from orchestrator.errors import RefusedError
-from orchestrator.services.node_service import NodeService
+from orchestrator.jobs.spec.errors import InvalidSpecError
+from orchestrator.nodes.model.node import DesiredNodeState
+from orchestrator.nodes.model.records import DAY
+from orchestrator.nodes.service.nodes import NodeService
 from orchestrator.use_cases import UseCases
 
 router = APIRouter()

@@ -26,19 +26,19 @@ from api.rest.routes.jobs import RetryRequest, fingerprint_spec
 from api.rest.serializers.jobs import serialize_plan
 from api.rest.submissions import LIMITS, stage_code, store_code
 from keepstep.client.errors import BadInput
-from orchestrator.adapters.storage.code_archives import BadBundleError
-from orchestrator.core.lifecycle.allowed_requests import JobVerb
-from orchestrator.core.model.entities import Job
-from orchestrator.core.spec.changes import with_changes
-from orchestrator.core.spec.errors import FieldError, InvalidSpecError
-from orchestrator.core.spec.job_spec import JobSpec
-from orchestrator.core.submission.spec_defaults import (
+from orchestrator.errors import ForbiddenError, NotFoundError, RefusedError, Unavailable
+from orchestrator.jobs.model.entities import Job
+from orchestrator.jobs.rules.lifecycle.allowed_requests import JobVerb
+from orchestrator.jobs.rules.submission.spec_defaults import (
     chosen_values,
     list_unset_fields,
     reopen_resources,
 )
-from orchestrator.errors import ForbiddenError, NotFoundError, RefusedError, Unavailable
-from orchestrator.services.jobs.service import require_verb_allowed
+from orchestrator.jobs.service.service import require_verb_allowed
+from orchestrator.jobs.spec.changes import with_changes
+from orchestrator.jobs.spec.errors import FieldError, InvalidSpecError
+from orchestrator.jobs.spec.job_spec import JobSpec
+from orchestrator.storage.code_archives import BadBundleError
 from orchestrator.use_cases import UseCases
 
 router = APIRouter()

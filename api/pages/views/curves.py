@@ -10,7 +10,7 @@ from typing import NamedTuple
 from api.pages import formats
 from api.pages.charts.lines import ChartAxis, ChartPoint, ChartSeries, LineChart
 from keepstep.schemas import MetricPoint
-from orchestrator.core.model.entities import Job
+from orchestrator.jobs.model.entities import Job
 
 MAX_BANDS = 4  # more would hide the lines
 UNITS = {"Days": formats.DAY, "Hours": formats.HOUR, "Minutes": formats.MINUTE}

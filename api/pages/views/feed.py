@@ -7,18 +7,18 @@ from typing import NamedTuple
 
 from api.pages.formats import to_local_time
 from keepstep.protocol.reasons import EventReason, Reason
-from orchestrator.core.insights.feed import (
+from orchestrator.jobs.model.entities import Job, JobEvent
+from orchestrator.jobs.model.states import JobState
+from orchestrator.jobs.rules.insights.feed import (
     NOTABLE,
     FeedItem,
     FeedTone,
     FeedTopic,
     list_topic_reasons,
 )
-from orchestrator.core.insights.job_warnings import CURED_BY, is_cured
-from orchestrator.core.model.entities import Job, JobEvent
-from orchestrator.core.model.states import JobState
-from orchestrator.core.nodes.advice import NodeAdvice, NodeStatus
-from orchestrator.core.nodes.records import KEEPSTEP, NodeReason
+from orchestrator.jobs.rules.insights.job_warnings import CURED_BY, is_cured
+from orchestrator.nodes.model.records import KEEPSTEP, NodeReason
+from orchestrator.nodes.rules.advice import NodeAdvice, NodeStatus
 
 FILTERS = {
     "notable": "All notable",

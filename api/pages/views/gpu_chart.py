@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from api.pages import formats
 from api.pages.charts.axes import AxisScale, choose_time_ticks
 from api.pages.charts.lines import ChartAxis, ChartPoint, ChartSeries, LineChart
-from orchestrator.core.insights.gpu_use import GpuSample, PercentRange, is_gap
+from orchestrator.nodes.rules.gpu_use import GpuSample, PercentRange, is_gap
 
 PERCENT = ChartAxis(
     "Mean of the GPUs, with the lowest and the highest",

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from keepstep.schemas.drills import DrillFault
-from orchestrator.core.lifecycle.allowed_requests import JobVerb, VerbEffect, find_verb_effect
-from orchestrator.core.model.entities import Job
-from orchestrator.core.model.states import JobState
+from orchestrator.jobs.model.entities import Job
+from orchestrator.jobs.model.states import JobState
+from orchestrator.jobs.rules.lifecycle.allowed_requests import JobVerb, VerbEffect, find_verb_effect
 
 FAULTS: dict[DrillFault, str] = {
     "kill": "Kill the rank",

@@ -16,8 +16,8 @@ from keepstep import schemas
 from keepstep.common.formatting.ledger_buckets import BUCKETS
 from keepstep.common.formatting.speed import find_last_step_time
 from keepstep.protocol.report import RankPhase
-from orchestrator.core.insights.bottleneck import BottleneckKind
-from orchestrator.core.ledger.totals import FAILURES, WASTES
+from orchestrator.costs.rules.totals import FAILURES, WASTES
+from orchestrator.jobs.rules.insights.bottleneck import BottleneckKind
 from workers.contract.timesheet import Bucket
 
 # A pause must exceed both to be mentioned.

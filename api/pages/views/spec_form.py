@@ -12,9 +12,9 @@ import yaml
 from api.rest.submissions import validate_spec
 from keepstep.client.submission import job_file
 from keepstep.common.validation.secret_detection import find_secrets
-from orchestrator.core.spec.errors import FieldError, InvalidSpecError
-from orchestrator.core.spec.job_spec import JobSpec, dump_spec, split_secret_values
-from orchestrator.core.spec.sections import FOLLOW_GPUS
+from orchestrator.jobs.spec.errors import FieldError, InvalidSpecError
+from orchestrator.jobs.spec.job_spec import JobSpec, dump_spec, split_secret_values
+from orchestrator.jobs.spec.sections import FOLLOW_GPUS
 from orchestrator.use_cases import UseCases
 
 EXAMPLE = """\

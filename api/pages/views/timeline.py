@@ -18,8 +18,8 @@ from api.pages.charts.axes import AxisScale
 from api.pages.charts.timeline import IncidentMarker, JobTimeline, TimelinePoint
 from api.pages.views.incidents import choose_shape, link_incident, name_incident
 from keepstep import schemas
-from orchestrator.core.model.entities import Attempt, Job, TrackedCheckpoint
-from orchestrator.core.model.states import JobState
+from orchestrator.jobs.model.entities import Attempt, Job, TrackedCheckpoint
+from orchestrator.jobs.model.states import JobState
 from workers.contract.messages import Incident
 
 RECENT = {

@@ -16,7 +16,7 @@ from api.rest.serializers.costs import (
     serialize_usage_group,
 )
 from keepstep import schemas
-from orchestrator.core.ledger.prices import parse_full_hour
+from orchestrator.costs.rules.prices import parse_full_hour
 from orchestrator.use_cases import UseCases
 
 router = APIRouter(tags=["costs"])

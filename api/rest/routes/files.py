@@ -16,7 +16,7 @@ from api.http.streaming import GuardedStreamResponse
 from api.rest.dependencies import InjectedUseCases, JobRefParam
 from api.rest.openapi import BINARY_CONTENT
 from keepstep import schemas
-from orchestrator.services.jobs.results.files import JobFileEntry, JobFileReader
+from orchestrator.storage.files import JobFileEntry, JobFileReader
 
 router = APIRouter(
     prefix="/jobs/{ref}/files",

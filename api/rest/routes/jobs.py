@@ -31,13 +31,13 @@ from api.rest.submissions import (
 )
 from keepstep import schemas
 from keepstep.schemas.drills import DrillFault
-from orchestrator.core.model.entities import Job
-from orchestrator.core.model.states import JobState
-from orchestrator.core.spec.job_spec import JobSpec, split_secret_values
-from orchestrator.core.spec.sections import FOLLOW_GPUS, MAX_WORLD_SIZE
-from orchestrator.core.spec.value_types import LabelName, LabelValue, OrLatest, make_spec_error
-from orchestrator.core.submission.spec_defaults import chosen_values, list_unset_fields
-from orchestrator.services.secrets import masking_warnings
+from orchestrator.jobs.model.entities import Job
+from orchestrator.jobs.model.states import JobState
+from orchestrator.jobs.rules.submission.spec_defaults import chosen_values, list_unset_fields
+from orchestrator.jobs.service.secrets import masking_warnings
+from orchestrator.jobs.spec.job_spec import JobSpec, split_secret_values
+from orchestrator.jobs.spec.sections import FOLLOW_GPUS, MAX_WORLD_SIZE
+from orchestrator.jobs.spec.value_types import LabelName, LabelValue, OrLatest, make_spec_error
 from orchestrator.use_cases import UseCases
 
 router = APIRouter(prefix="/jobs", tags=["jobs"])

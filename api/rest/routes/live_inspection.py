@@ -15,8 +15,8 @@ from api.http.pagination import Page
 from api.rest.dependencies import InjectedUseCases, JobRefParam
 from keepstep import schemas
 from keepstep.common.validation.limits import EXEC_LEASE_S
-from orchestrator.core.spec.sections import MAX_WORLD_SIZE
-from orchestrator.core.spec.value_types import make_spec_error
+from orchestrator.jobs.spec.sections import MAX_WORLD_SIZE
+from orchestrator.jobs.spec.value_types import make_spec_error
 from workers.contract.execs import CHUNK_BYTES, ExecInput, Terminal
 
 router = APIRouter(

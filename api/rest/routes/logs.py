@@ -14,9 +14,9 @@ from api.rest import log_stream
 from api.rest.dependencies import InjectedUseCases, JobRefParam
 from api.rest.openapi import TEXT_CONTENT
 from keepstep import schemas
-from orchestrator.adapters.storage.logs import read_preparation_log
-from orchestrator.core.model.entities import Job
-from orchestrator.core.spec.sections import MAX_WORLD_SIZE
+from orchestrator.jobs.model.entities import Job
+from orchestrator.jobs.spec.sections import MAX_WORLD_SIZE
+from orchestrator.storage.logs import read_preparation_log
 
 router = APIRouter(prefix="/jobs/{ref}", tags=["logs"])
 TEXT = "text/plain; charset=utf-8"

@@ -13,7 +13,7 @@ from api.http.pagination import Page
 from api.rest.dependencies import InjectedUseCases, JobRefParam
 from keepstep import schemas
 from keepstep.protocol.status_page import MAX_STEP
-from orchestrator.services.jobs.results.metric_history import POINTS
+from orchestrator.storage.metric_history import POINTS
 
 router = APIRouter(
     prefix="/jobs/{ref}/metrics",

@@ -18,13 +18,13 @@ from prometheus_client.registry import Collector
 from api.http.errors import error_responses
 from api.rest.dependencies import InjectedUseCases
 from api.rest.openapi import TEXT_CONTENT
-from orchestrator.core.insights.metrics import JobMetrics
-from orchestrator.core.ledger.totals import LedgerTotals
-from orchestrator.core.nodes.advice import NodeStatus
-from orchestrator.core.nodes.records import KEEPSTEP, ClusterAlarms, NodeRecord
+from orchestrator.costs.rules.totals import LedgerTotals
 from orchestrator.errors import Unavailable
-from orchestrator.loop.reconciler import ReconcilerStats
-from orchestrator.services.node_service import NodeView
+from orchestrator.jobs.loop.reconciler import ReconcilerStats
+from orchestrator.jobs.rules.insights.metrics import JobMetrics
+from orchestrator.nodes.model.records import KEEPSTEP, ClusterAlarms, NodeRecord
+from orchestrator.nodes.rules.advice import NodeStatus
+from orchestrator.nodes.service.nodes import NodeView
 from workers.contract.health import Usage
 from workers.contract.timesheet import Bucket
 

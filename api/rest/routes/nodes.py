@@ -13,10 +13,10 @@ from api.http.pagination import Page, paginate
 from api.rest.dependencies import CursorParam, InjectedUseCases, LimitParam
 from api.rest.serializers.nodes import serialize_cluster, serialize_node, serialize_nodes
 from keepstep import schemas
-from orchestrator.core.model.entities import DesiredNodeState
-from orchestrator.core.nodes.records import KEEPSTEP
-from orchestrator.core.spec.value_types import Visible, make_spec_error
-from orchestrator.services.node_service import NodeService
+from orchestrator.jobs.spec.value_types import Visible, make_spec_error
+from orchestrator.nodes.model.node import DesiredNodeState
+from orchestrator.nodes.model.records import KEEPSTEP
+from orchestrator.nodes.service.nodes import NodeService
 from orchestrator.use_cases import UseCases
 
 router = APIRouter(tags=["nodes"])

@@ -16,9 +16,9 @@ from api.rest.dependencies import CursorParam, InjectedUseCases, LimitParam
 from api.rest.serializers.accounts import serialize_project
 from keepstep import schemas
 from keepstep.common.validation.secret_detection import has_url_secret
-from orchestrator.core.model.projects import ANY_TYPE
-from orchestrator.core.spec.sections import NO_PASSWORD, GpuName
-from orchestrator.core.spec.value_types import NAME_RULE, Visible, make_spec_error
+from orchestrator.accounts.model.projects import ANY_TYPE
+from orchestrator.jobs.spec.sections import NO_PASSWORD, GpuName
+from orchestrator.jobs.spec.value_types import NAME_RULE, Visible, make_spec_error
 
 router = APIRouter(tags=["projects"])
 ProjectNameParam = Annotated[

@@ -15,9 +15,9 @@ from api.http.timestamps import format_optional_utc, format_utc
 from api.rest.dependencies import CursorParam, InjectedUseCases, LimitParam
 from api.rest.routes.users import ProjectOrWildcard
 from keepstep import schemas
-from orchestrator.core.notifications.messages import NoticeEvent
-from orchestrator.core.notifications.receivers import MAX_URL, NotificationReceiver
-from orchestrator.core.spec.value_types import NAME_RULE, make_spec_error
+from orchestrator.jobs.spec.value_types import NAME_RULE, make_spec_error
+from orchestrator.notifications.rules.messages import NoticeEvent
+from orchestrator.notifications.rules.receivers import MAX_URL, NotificationReceiver
 
 router = APIRouter(tags=["notices"])
 ReceiverNameParam = Annotated[

@@ -15,8 +15,8 @@ from api.rest.dependencies import CursorParam, InjectedUseCases, LimitParam
 from api.rest.serializers.accounts import serialize_token, serialize_user
 from api.security import sessions
 from keepstep import schemas
-from orchestrator.core.access.permissions import ALL_PROJECTS, UserRole
-from orchestrator.core.spec.value_types import NAME_RULE, Visible
+from orchestrator.accounts.model.permissions import ALL_PROJECTS, UserRole
+from orchestrator.jobs.spec.value_types import NAME_RULE, Visible
 
 router = APIRouter(tags=["users"])
 USER_RULE = "1 to 200 lowercase letters, digits and . _ + @ -, with a letter or digit first"

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from api.http.timestamps import format_optional_utc, format_utc
 from keepstep import schemas
-from orchestrator.core.access.permissions import AuditRecord, Permission, TokenRecord, UserRecord
-from orchestrator.principal import Principal
-from orchestrator.services.accounts.projects import ProjectView
+from orchestrator.accounts.model.permissions import AuditRecord, Permission, TokenRecord, UserRecord
+from orchestrator.accounts.principal import Principal
+from orchestrator.accounts.service.projects import ProjectView
 
 
 def serialize_user(user: UserRecord) -> schemas.User:

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from api.http.timestamps import format_utc
 from keepstep import schemas
-from orchestrator.core.insights.bottleneck import BottleneckVerdict
-from orchestrator.core.ledger.totals import FAILURES, OVERHEAD, LedgerTotals, WasteFinding
-from orchestrator.core.model.entities import Attempt
-from orchestrator.core.model.periods import BucketAmounts
-from orchestrator.services.jobs.results.costs import JobLedger, UsageSubtotal
+from orchestrator.costs.model.periods import BucketAmounts
+from orchestrator.costs.rules.totals import FAILURES, OVERHEAD, LedgerTotals, WasteFinding
+from orchestrator.costs.service.costs import JobLedger, UsageSubtotal
+from orchestrator.jobs.model.entities import Attempt
+from orchestrator.jobs.rules.insights.bottleneck import BottleneckVerdict
 from workers.contract.timesheet import Bucket
 
 DIGITS = 4  # of seconds

@@ -13,21 +13,21 @@ from api.rest.serializers.fields import copy_fields
 from keepstep import schemas
 from keepstep.protocol.reasons import Reason
 from keepstep.protocol.report import StepTimes
-from orchestrator.core.insights import job_warnings
-from orchestrator.core.insights.bottleneck import mean_step
-from orchestrator.core.insights.failure_advice import advise_after_failure
-from orchestrator.core.insights.recovery_advice import advise_on_recovery
-from orchestrator.core.insights.work_at_risk import (
+from orchestrator.jobs.model.entities import Attempt, Job, JobEvent, TrackedCheckpoint
+from orchestrator.jobs.model.states import JobState
+from orchestrator.jobs.rules.insights import job_warnings
+from orchestrator.jobs.rules.insights.bottleneck import mean_step
+from orchestrator.jobs.rules.insights.failure_advice import advise_after_failure
+from orchestrator.jobs.rules.insights.recovery_advice import advise_on_recovery
+from orchestrator.jobs.rules.insights.work_at_risk import (
     describe_cost,
     estimate_work_at_risk,
 )
-from orchestrator.core.lifecycle.lost_attempts import count_budget_use
-from orchestrator.core.model.entities import Attempt, Job, JobEvent, TrackedCheckpoint
-from orchestrator.core.model.states import JobState
-from orchestrator.core.placement.end_time import estimated_end, steps_per_second
-from orchestrator.core.scheduling.outcomes import JobPlacement, WaitExplanation
-from orchestrator.core.spec.job_spec import JobSpec, dump_redacted_spec
-from orchestrator.core.submission.spec_defaults import chosen_values
+from orchestrator.jobs.rules.lifecycle.lost_attempts import count_budget_use
+from orchestrator.jobs.rules.submission.spec_defaults import chosen_values
+from orchestrator.jobs.spec.job_spec import JobSpec, dump_redacted_spec
+from orchestrator.scheduling.model.outcomes import JobPlacement, WaitExplanation
+from orchestrator.scheduling.rules.end_time import estimated_end, steps_per_second
 from orchestrator.use_cases import UseCases
 from workers.contract.messages import Incident, NodePlace, Origin, RankReport
 from workers.policy.diagnosis.incidents import describe_doubt

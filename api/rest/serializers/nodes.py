@@ -8,8 +8,8 @@ from pydantic import TypeAdapter
 
 from api.http.timestamps import format_optional_utc, format_utc
 from keepstep import schemas
-from orchestrator.core.nodes.records import FinishedCheck, NodeCordon, NodeEventRecord
-from orchestrator.services.node_service import NodeService, NodeView
+from orchestrator.nodes.model.records import FinishedCheck, NodeCordon, NodeEventRecord
+from orchestrator.nodes.service.nodes import NodeService, NodeView
 from workers.contract.health import Condition, Usage
 
 MAX_HISTORY_EVENTS = 100  # events in an answer

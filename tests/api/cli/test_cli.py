@@ -16,7 +16,7 @@ import pytest
 from keepstep.client import BadInput, Client
 from keepstep.client.submission import job_file as reader
 from keepstep.client.transport import CERTIFICATE_VARIABLES, PROXY_VARIABLES
-from orchestrator.core.model.stops import FORCED_CANCEL
+from orchestrator.jobs.model.stops import FORCED_CANCEL
 from tests.api.awkward_texts import ARGV
 from tests.api.cli.calls import job_file, keepstep
 from tests.api.conftest import TOKEN, Running

@@ -13,12 +13,12 @@ from typer.testing import CliRunner
 
 from keepstep.cli.main import app
 from keepstep.cli.output.layout import TableLayout, wrap_text
-from orchestrator.core.model.entities import Node, NodeState
-from orchestrator.core.model.states import JobState
+from orchestrator.jobs.model.states import JobState
+from orchestrator.nodes.model.node import Node, NodeState
 from tests.api.awkward_texts import PROSE
 from tests.api.cli.calls import in_terminal, keepstep, server_commands
 from tests.api.conftest import NoCluster, Running
-from tests.orchestrator.adapters.db.values import full_step, new_job, submitted
+from tests.orchestrator.database.values import full_step, new_job, submitted
 
 WHOLE = re.compile(r"`[^`]+`|job-[a-z2-7]{12}|(?<!\S)/\S+|s3://\S+")  # commands to copy, ids, paths
 

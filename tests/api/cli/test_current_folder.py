@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 from keepstep.client.errors import SettingsError
-from orchestrator.adapters.ray.cluster import cluster_record, cluster_starter
-from orchestrator.adapters.ray.driver.client import ClusterAddress, DriverClient
+from orchestrator.cluster.driver.client import ClusterAddress, DriverClient
+from orchestrator.cluster.processes import cluster_record, cluster_starter
 from orchestrator.errors import Unavailable
 from tests.api.conftest import Running
 from tests.cluster.conftest import KEEPSTEP

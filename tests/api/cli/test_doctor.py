@@ -19,20 +19,20 @@ from api.cli import doctor, node_doctor
 from api.joining import membership
 from keepstep.cli.main import app
 from keepstep.client.discovery import ServerRecord, store_login
-from orchestrator.adapters.db.engine import open_engine
-from orchestrator.adapters.db.repositories.nodes import SqlNodes
-from orchestrator.adapters.db.store import SqlStore
-from orchestrator.adapters.ray.cluster.ray_node import MachineOptions
-from orchestrator.adapters.vault import FernetVault
-from orchestrator.core.access.permissions import UserRole
-from orchestrator.core.model.projects import Project
-from orchestrator.core.nodes.plan import NodePlanInput, plan_nodes
+from orchestrator.accounts.model.permissions import UserRole
+from orchestrator.accounts.model.projects import Project
+from orchestrator.accounts.service.users import UserService
+from orchestrator.cluster.processes.ray_node import MachineOptions
+from orchestrator.database.engine import open_engine
+from orchestrator.database.vault import FernetVault
+from orchestrator.jobs.store.sql_store import SqlStore
 from orchestrator.maintenance import open_database, upgrade_database
-from orchestrator.services.accounts.users import UserService
+from orchestrator.nodes.rules.plan import NodePlanInput, plan_nodes
+from orchestrator.nodes.store.nodes import SqlNodes
 from orchestrator.settings import ServerSettings, access_token, load_server_settings, secrets_keys
 from orchestrator.state_folder import KEY_FILE
 from tests.api.conftest import Running
-from tests.orchestrator.adapters.db.values import new_job, submitted
+from tests.orchestrator.database.values import new_job, submitted
 from tests.orchestrator.make import node
 from workers.health.admission import Finding
 from workers.system.clock import SteadyClock
@@ -186,7 +186,7 @@ def test_jobs_that_are_not_kept_apart_are_a_problem_once_a_user_is_no_admin(sett
 
 def test_unix_users_need_a_cluster_with_tls(settings: ServerSettings, busy: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("orchestrator.maintenance.read_accounts", lambda _: ([Project("vision", unix_user="bin")], []))
-    monkeypatch.setattr("orchestrator.adapters.ray.tls.lacks_tls", lambda _: True)
+    monkeypatch.setattr("orchestrator.cluster.tls.lacks_tls", lambda _: True)
     assert (
         "does not use TLS"
         in problems(load_server_settings(settings.state_dir, port=settings.port, ray_address=f"127.0.0.1:{busy}"))["isolation"]

@@ -17,17 +17,17 @@ from api import server_record
 from keepstep.cli.main import app
 from keepstep.client.errors import SettingsError
 from orchestrator import maintenance, saved_options
-from orchestrator.adapters.db.engine import open_engine
-from orchestrator.adapters.db.repositories.leases import take_lease
-from orchestrator.adapters.db.store import SqlStore
-from orchestrator.adapters.ray.cluster import cluster_processes, cluster_record, embedded_cluster
 from orchestrator.bootstrap import run_control_plane
-from orchestrator.core.actions import JobUpdate
-from orchestrator.core.model.entities import Job
-from orchestrator.core.model.states import AttemptState, JobState
+from orchestrator.cluster.processes import cluster_processes, cluster_record, embedded_cluster
+from orchestrator.database.engine import open_engine
+from orchestrator.database.leases import take_lease
 from orchestrator.errors import Unavailable
+from orchestrator.jobs.model.actions import JobUpdate
+from orchestrator.jobs.model.entities import Job
+from orchestrator.jobs.model.states import AttemptState, JobState
+from orchestrator.jobs.store.sql_store import SqlStore
 from orchestrator.settings import ServerSettings, embedded_name, load_server_settings
-from tests.orchestrator.adapters.db.values import new_job, submitted
+from tests.orchestrator.database.values import new_job, submitted
 from tests.orchestrator.make import attempt
 from tests.users import AS_NOBODY, needs_root
 from workers.system.processes import CLUSTER_MARK

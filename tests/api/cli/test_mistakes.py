@@ -11,7 +11,7 @@ import pytest
 
 from keepstep.cli.main import insert_separator
 from keepstep.client import Client
-from orchestrator.core.model.states import JobState
+from orchestrator.jobs.model.states import JobState
 from tests.api.cli.calls import job_file, keepstep
 from tests.api.conftest import TOKEN, Running
 from tests.api.pages.conftest import Visitor

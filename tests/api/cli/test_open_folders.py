@@ -10,10 +10,10 @@ import pytest
 
 from api.cli import doctor
 from keepstep.client.errors import SettingsError
-from orchestrator.adapters.ray.cluster import cluster_record, embedded_cluster
-from orchestrator.adapters.storage.access import restrict_storage
+from orchestrator.cluster.processes import cluster_record, embedded_cluster
 from orchestrator.settings import load_server_settings
 from orchestrator.state_folder import prepare_state_dir
+from orchestrator.storage.access import restrict_storage
 from tests.users import NOBODY, needs_root
 from workers.system import processes
 

@@ -10,10 +10,10 @@ import pytest
 from keepstep.cli.commands.job_details import list_job_facts
 from keepstep.client import Client
 from keepstep.common.formatting.speed import format_speed
-from orchestrator.core.actions import JobUpdate
-from orchestrator.core.model.entities import JobEvent
-from orchestrator.core.model.pace import SnapshotLag
-from orchestrator.core.model.states import JobState
+from orchestrator.jobs.model.actions import JobUpdate
+from orchestrator.jobs.model.entities import JobEvent
+from orchestrator.jobs.model.pace import SnapshotLag
+from orchestrator.jobs.model.states import JobState
 from tests.api.cli.calls import in_terminal, keepstep
 from tests.api.conftest import Running
 from tests.api.pages.histories import trained

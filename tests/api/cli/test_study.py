@@ -13,8 +13,8 @@ from keepstep import Client
 from keepstep.protocol.reasons import Reason
 from keepstep.studies.runner import StudyRunner
 from keepstep.studies.study import Options
-from orchestrator.core.actions import JobUpdate
-from orchestrator.core.model.states import JobState
+from orchestrator.jobs.model.actions import JobUpdate
+from orchestrator.jobs.model.states import JobState
 from tests.api.cli.calls import job_file, keepstep
 from tests.api.conftest import Running
 

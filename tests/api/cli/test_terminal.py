@@ -16,15 +16,15 @@ from keepstep.cli.main import app
 from keepstep.cli.main import job as job_commands
 from keepstep.cli.output import show
 from keepstep.cli.output.terminal import RESET, LogPrinter, escape_controls
-from orchestrator.core.model.entities import Node, NodeState
-from orchestrator.core.model.states import AttemptState, JobState
-from orchestrator.core.spec.job_spec import JobSpec
-from orchestrator.core.spec.value_types import STORED
+from orchestrator.jobs.model.states import AttemptState, JobState
+from orchestrator.jobs.spec.job_spec import JobSpec
+from orchestrator.jobs.spec.value_types import STORED
+from orchestrator.nodes.model.node import Node, NodeState
 from tests.api.awkward_texts import EVIL, MARK, PASTE, TITLE, control_characters
 from tests.api.cli.calls import keepstep, server_commands
 from tests.api.conftest import NoCluster, Running
 from tests.api.job_logs import Logs
-from tests.orchestrator.adapters.db.values import full_step, new_job, submitted
+from tests.orchestrator.database.values import full_step, new_job, submitted
 from workers.contract.messages import Outcome
 
 CLI = [Path(__file__).parents[3] / package / "cli" for package in ("keepstep", "api")]

@@ -14,8 +14,8 @@ from api.server.tls import CERTIFICATE_FILE, KEY_FILE, ensure_certificate
 from keepstep.cli.main import app
 from keepstep.client.discovery import find_server, store_login
 from keepstep.client.errors import SettingsError
-from orchestrator.adapters.ray.cluster.cluster_network import choose_network, resolve_host
-from orchestrator.adapters.ray.cluster.cluster_record import ClusterRecord, default_size, load_cluster, save_cluster
+from orchestrator.cluster.processes.cluster_network import choose_network, resolve_host
+from orchestrator.cluster.processes.cluster_record import ClusterRecord, default_size, load_cluster, save_cluster
 from orchestrator.saved_options import ClusterNetwork, forget_host, save_network
 from orchestrator.settings import load_server_settings
 from workers.system.ray_tls import list_local_hosts

@@ -15,7 +15,7 @@ from keepstep.client import BadInput
 from keepstep.client.submission import bundle
 from keepstep.client.submission.bundle import PackedBundle, pack_folder
 from keepstep.client.submission.file_selection import IncludedFile, survey_folder
-from orchestrator.adapters.storage.code_archives import check_bundle
+from orchestrator.storage.code_archives import check_bundle
 from workers.preparation.working_dir import prepare_working_dir
 
 

@@ -15,8 +15,8 @@ import pytest
 
 from keepstep.client import ApiError, Client
 from keepstep.client.transport import HttpTransport
-from orchestrator.core.actions import JobUpdate
-from orchestrator.core.model.states import JobState
+from orchestrator.jobs.model.actions import JobUpdate
+from orchestrator.jobs.model.states import JobState
 from tests.api.cli.calls import job_file, keepstep
 from tests.api.conftest import Running
 from tests.simulation.clock import Dice, SimClock

@@ -11,8 +11,8 @@ from pydantic import ValidationError
 from keepstep.cli.spec_overrides import parse_changes
 from keepstep.client import BadInput
 from keepstep.client.errors import SettingsError
-from orchestrator.core.spec.errors import list_field_errors
-from orchestrator.core.spec.job_spec import JobSpec
+from orchestrator.jobs.spec.errors import list_field_errors
+from orchestrator.jobs.spec.job_spec import JobSpec
 from orchestrator.settings import load_server_settings
 from tests.api.cli.calls import keepstep
 from tests.api.conftest import TOKEN, NoCluster, serving

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from orchestrator.adapters.db import cursors
+from orchestrator.database import cursors
 from tests.api.conftest import NoCluster, Running, serving
 
 REST = '"framework": "plain", "command": ["true"]'

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from api.http import threads
-from orchestrator.services.jobs.planning import JobPlanner
+from orchestrator.scheduling.service import JobPlanner
 from tests.api.conftest import Running
 
 CLIENTS = 60  # more than all threads that Starlette would give to all routes together

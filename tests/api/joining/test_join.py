@@ -25,10 +25,10 @@ from api.server.app import create_app
 from api.server.serve import _tls_options
 from api.server.tls import ensure_certificate
 from keepstep.client.errors import ApiError, SettingsError
-from orchestrator.adapters.ray.cluster.cluster_record import ClusterRecord
-from orchestrator.adapters.ray.cluster.ray_node import MachineOptions
-from orchestrator.core.model.entities import Node, NodeState
+from orchestrator.cluster.processes.cluster_record import ClusterRecord
+from orchestrator.cluster.processes.ray_node import MachineOptions
 from orchestrator.errors import RefusedError
+from orchestrator.nodes.model.node import Node, NodeState
 from orchestrator.settings import load_server_settings
 from tests.api.cli.calls import keepstep
 from tests.api.conftest import TOKEN, NoCluster, Running, serving_at

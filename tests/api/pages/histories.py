@@ -8,13 +8,13 @@ from typing import Any
 import numpy as np
 
 from keepstep.protocol.report import RankPhase, Source, StepTimes
-from orchestrator.core.actions import JobUpdate
-from orchestrator.core.ledger.idle_gpus import GpuSeconds
-from orchestrator.core.model.entities import Job, JobEvent
-from orchestrator.core.model.pace import JobPace, ProgressTotals
-from orchestrator.core.model.periods import HOUR, HardwareShare, LedgerPeriod, extend_periods, scale_buckets
-from orchestrator.core.model.states import AttemptState, JobState
-from orchestrator.services.jobs.submission import new_job_id
+from orchestrator.costs.model.periods import HOUR, HardwareShare, LedgerPeriod, extend_periods, scale_buckets
+from orchestrator.costs.rules.idle_gpus import GpuSeconds
+from orchestrator.jobs.model.actions import JobUpdate
+from orchestrator.jobs.model.entities import Job, JobEvent
+from orchestrator.jobs.model.pace import JobPace, ProgressTotals
+from orchestrator.jobs.model.states import AttemptState, JobState
+from orchestrator.jobs.service.submission import new_job_id
 from tests.api.conftest import Running
 from tests.orchestrator import make
 from workers.contract.messages import CheckpointRecord, FailureClass, FollowUp, Incident, Outcome, RankReport, RankState

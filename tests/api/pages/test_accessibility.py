@@ -14,14 +14,14 @@ from pathlib import Path
 import pytest
 from playwright.sync_api import Page, expect
 
-from orchestrator.core.access.permissions import AuditRecord
-from orchestrator.core.model.states import JobState
-from orchestrator.core.nodes.plan import NodePlan, NodePlanInput, plan_nodes
+from orchestrator.accounts.model.permissions import AuditRecord
+from orchestrator.jobs.model.states import JobState
+from orchestrator.nodes.rules.plan import NodePlan, NodePlanInput, plan_nodes
 from tests.api.conftest import TOKEN, Running
 from tests.api.pages.histories import add_capacity, trained, warn
 from tests.browser import NARROW, WIDE, browser, log_in, screenshots
 from tests.orchestrator import make
-from tests.orchestrator.core.nodes.fleet import fault
+from tests.orchestrator.nodes.fleet import fault
 from workers.contract.health import GpuUsage, HealthReport, Usage
 
 pytestmark = pytest.mark.exhaustive

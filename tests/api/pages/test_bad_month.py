@@ -10,16 +10,16 @@ import pytest
 from api.pages.views.feed import has_overcome
 from keepstep.protocol.report import Source
 from keepstep.protocol.verification import Verification
-from orchestrator.core.actions import JobUpdate
-from orchestrator.core.insights.feed import FeedItem
-from orchestrator.core.model.entities import JobEvent
-from orchestrator.core.model.states import JobState
-from orchestrator.core.nodes.plan import NodePlan
-from orchestrator.core.nodes.records import NodeChange, NodeEventRecord, NodeRecord
+from orchestrator.jobs.model.actions import JobUpdate
+from orchestrator.jobs.model.entities import JobEvent
+from orchestrator.jobs.model.states import JobState
+from orchestrator.jobs.rules.insights.feed import FeedItem
+from orchestrator.nodes.model.records import NodeChange, NodeEventRecord, NodeRecord
+from orchestrator.nodes.rules.plan import NodePlan
 from tests.api.cli.calls import keepstep
 from tests.api.conftest import Running
 from tests.orchestrator import make
-from tests.orchestrator.adapters.db.values import incident
+from tests.orchestrator.database.values import incident
 from workers.contract.health import Condition, ConditionStatus, HealthAction, Severity
 from workers.contract.messages import FailureClass, FollowUp
 from workers.contract.protection import Rollback

@@ -8,15 +8,15 @@ from pathlib import Path
 import pytest
 
 from keepstep.client import Client
-from orchestrator.core.model.states import JobState
-from orchestrator.core.nodes.plan import NodePlanInput, plan_nodes
+from orchestrator.jobs.model.states import JobState
+from orchestrator.nodes.rules.plan import NodePlanInput, plan_nodes
 from tests.api.cli.calls import job_file, keepstep
 from tests.api.conftest import Running
 from tests.api.monitoring import scrape
 from tests.api.pages.conftest import Visitor
 from tests.api.server_state import change_job
 from tests.orchestrator import make
-from tests.orchestrator.core.nodes.fleet import fault
+from tests.orchestrator.nodes.fleet import fault
 from tests.simulation.clock import Dice, SimClock
 from tests.simulation.cluster import SimCluster
 from workers.contract.health import CheckResult, CheckStatus, GpuUsage, HealthReport, Usage

@@ -12,10 +12,10 @@ import pytest
 
 from api.pages.routes import job as routes
 from keepstep.client import Client
-from orchestrator.core.actions import JobUpdate
-from orchestrator.core.ledger.prices import Price
-from orchestrator.core.model.pace import SnapshotLag
-from orchestrator.core.model.states import JobState
+from orchestrator.costs.rules.prices import Price
+from orchestrator.jobs.model.actions import JobUpdate
+from orchestrator.jobs.model.pace import SnapshotLag
+from orchestrator.jobs.model.states import JobState
 from tests.api.conftest import TOKEN, Running
 from tests.api.pages.histories import incident, rank, trained
 from tests.api.pages.page_text import missing, page_text

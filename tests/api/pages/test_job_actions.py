@@ -8,10 +8,10 @@ import pytest
 
 from api.pages.views import job_actions
 from keepstep.schemas.drills import FAULTS
-from orchestrator.core.model.entities import Job
-from orchestrator.core.model.states import JobState
-from orchestrator.core.model.stops import Stop, StopCause
-from orchestrator.core.spec.job_spec import JobSpec
+from orchestrator.jobs.model.entities import Job
+from orchestrator.jobs.model.states import JobState
+from orchestrator.jobs.model.stops import Stop, StopCause
+from orchestrator.jobs.spec.job_spec import JobSpec
 from tests.api.awkward_texts import HOSTILE
 from tests.api.conftest import NoCluster, Running
 from tests.api.pages.conftest import Visitor

@@ -10,7 +10,7 @@ from typer.testing import CliRunner
 from keepstep.cli.main import app
 from tests.api.conftest import Running
 from tests.api.pages.conftest import Visitor
-from tests.orchestrator.adapters.db.placed_jobs import START, Placed, sheet
+from tests.orchestrator.database.placed_jobs import START, Placed, sheet
 from workers.contract.messages import GroupEvent, GroupPhase
 
 

@@ -14,7 +14,7 @@ from api.pages.views import incidents, performance
 from api.pages.views.timeline import choose_main_metric
 from api.rest.serializers.jobs import serialize_incident, serialize_job, serialize_rank
 from keepstep.protocol.report import RankPhase, Source
-from orchestrator.core.model.states import JobState
+from orchestrator.jobs.model.states import JobState
 from tests.api.pages.histories import incident, rank
 from tests.orchestrator import make
 from workers.contract.messages import FailureClass, FollowUp

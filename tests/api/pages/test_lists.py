@@ -16,17 +16,17 @@ from api.pages.charts.strips import draw_capacity_strip, draw_progress_bar
 from api.pages.views import nodes
 from api.rest.serializers.nodes import serialize_nodes
 from keepstep import schemas
-from orchestrator.core.model.entities import DesiredNodeState, NodeState
-from orchestrator.core.model.states import JobState
-from orchestrator.core.nodes.advice import explain_node
-from orchestrator.core.nodes.plan import NodePlan, NodePlanInput, plan_nodes
-from orchestrator.core.nodes.records import ClusterAlarms, NodeCordon, NodeRecord
-from orchestrator.services.node_service import NodeView
+from orchestrator.jobs.model.states import JobState
+from orchestrator.nodes.model.node import DesiredNodeState, NodeState
+from orchestrator.nodes.model.records import ClusterAlarms, NodeCordon, NodeRecord
+from orchestrator.nodes.rules.advice import explain_node
+from orchestrator.nodes.rules.plan import NodePlan, NodePlanInput, plan_nodes
+from orchestrator.nodes.service.nodes import NodeView
 from tests.api.conftest import Running
 from tests.api.pages.conftest import Visitor
 from tests.api.pages.histories import trained
 from tests.orchestrator import make
-from tests.orchestrator.core.nodes.fleet import fault
+from tests.orchestrator.nodes.fleet import fault
 from tests.simulation.clock import Dice, SimClock
 from tests.simulation.cluster import SimCluster
 from workers.contract.health import GpuUsage, HealthReport, Usage

@@ -11,8 +11,8 @@ from playwright.sync_api import expect
 from api.pages.charts.axes import AxisScale, choose_time_ticks
 from api.pages.formats import DAY, when
 from api.pages.time_zone import COOKIE, ZONE, parse_zone_cookie
-from orchestrator.core.actions import JobUpdate
-from orchestrator.core.model.entities import JobEvent
+from orchestrator.jobs.model.actions import JobUpdate
+from orchestrator.jobs.model.entities import JobEvent
 from tests.api.conftest import Running
 from tests.api.pages.conftest import Visitor
 from tests.api.pages.histories import trained

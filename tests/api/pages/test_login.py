@@ -13,7 +13,7 @@ from api.pages.app import ROUTERS
 from api.pages.routes.login import LOGIN_LIMIT, choose_redirect_path
 from api.security import auth, credentials, sessions
 from keepstep import Client
-from orchestrator.adapters.db.repositories.tickets import KEEP_S
+from orchestrator.accounts.store.tickets import KEEP_S
 from tests.api.cli.calls import keepstep
 from tests.api.conftest import TOKEN, NoCluster, Running, serving
 from tests.api.pages.conftest import Visitor

@@ -6,8 +6,8 @@ import html
 import re
 import shutil
 
-from orchestrator.core.ledger.prices import Price
-from orchestrator.core.model.states import JobState
+from orchestrator.costs.rules.prices import Price
+from orchestrator.jobs.model.states import JobState
 from tests.api.cli.calls import keepstep
 from tests.api.conftest import Running
 from tests.api.pages.histories import add_capacity, trained, warn

@@ -7,13 +7,13 @@ from dataclasses import replace
 
 import pytest
 
-from orchestrator.core.actions import JobUpdate
-from orchestrator.core.ledger.prices import Price
-from orchestrator.core.model.cost_limits import CostLimit
-from orchestrator.core.model.entities import JobEvent
-from orchestrator.core.model.pace import JobPace, ProgressTotals
-from orchestrator.core.model.periods import HOUR, AttemptMeter, HardwareShare, LedgerPeriod
-from orchestrator.core.model.states import JobState
+from orchestrator.costs.model.cost_limits import CostLimit
+from orchestrator.costs.model.periods import HOUR, AttemptMeter, HardwareShare, LedgerPeriod
+from orchestrator.costs.rules.prices import Price
+from orchestrator.jobs.model.actions import JobUpdate
+from orchestrator.jobs.model.entities import JobEvent
+from orchestrator.jobs.model.pace import JobPace, ProgressTotals
+from orchestrator.jobs.model.states import JobState
 from tests.api.cli.calls import keepstep
 from tests.api.conftest import Running
 from tests.api.pages.conftest import Visitor

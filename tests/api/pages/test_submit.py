@@ -11,8 +11,8 @@ import httpx
 import pytest
 
 from api.http.body import DEFAULT_LIMIT
-from orchestrator.core.model.entities import Job
-from orchestrator.core.model.states import JobState
+from orchestrator.jobs.model.entities import Job
+from orchestrator.jobs.model.states import JobState
 from tests.api.archives import zipped
 from tests.api.awkward_texts import HOSTILE
 from tests.api.conftest import Running

@@ -25,13 +25,13 @@ from schemathesis.specs.openapi.checks import (
 
 from api.rest.routes import health
 from keepstep.snapshot.formats.checkpoint_format import FOLDER, MANIFEST, folder_name
-from orchestrator.core.actions import JobUpdate
-from orchestrator.core.lifecycle.group_spec import build_group_spec
-from orchestrator.core.model.entities import Attempt, JobEvent
-from orchestrator.core.model.states import AttemptState, JobState
+from orchestrator.jobs.model.actions import JobUpdate
+from orchestrator.jobs.model.entities import Attempt, JobEvent
+from orchestrator.jobs.model.states import AttemptState, JobState
+from orchestrator.jobs.rules.lifecycle.group_spec import build_group_spec
 from tests.api.conftest import TOKEN, Running
 from tests.api.server_state import change_job
-from tests.orchestrator.adapters.db.values import T0, checkpoint, incident, rank
+from tests.orchestrator.database.values import T0, checkpoint, incident, rank
 from tests.simulation.clock import Dice, SimClock
 from tests.simulation.cluster import SimCluster
 from tests.simulation.group import SimGroup

@@ -11,7 +11,7 @@ import pytest
 
 from api.rest import event_stream
 from keepstep.client.transport import HttpTransport, StreamEvent
-from orchestrator.core.model.entities import JobEvent
+from orchestrator.jobs.model.entities import JobEvent
 from tests.api.conftest import TOKEN, Running
 
 

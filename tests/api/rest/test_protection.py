@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from keepstep.client import Client
 from keepstep.protocol.protection import ProtectionLevel, ProtectionReport
-from orchestrator.core.model.states import JobState
+from orchestrator.jobs.model.states import JobState
 from tests.api.cli.calls import keepstep
 from tests.api.conftest import Running
 from tests.api.pages.histories import trained

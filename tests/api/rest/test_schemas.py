@@ -18,11 +18,11 @@ from api.rest.serializers.nodes import MAX_HISTORY_EVENTS
 from keepstep import schemas as answers
 from keepstep.protocol.report import ErrorReport
 from keepstep.schemas.formats import Time
-from orchestrator.core.model.states import JobState
-from orchestrator.core.spec.errors import MAX_PROBLEMS
-from orchestrator.core.spec.job_spec import JobSpec
+from orchestrator.jobs.model.states import JobState
+from orchestrator.jobs.spec.errors import MAX_PROBLEMS
+from orchestrator.jobs.spec.job_spec import JobSpec
 from tests.api.conftest import Running
-from tests.orchestrator.adapters.db import values
+from tests.orchestrator.database import values
 from workers.contract.messages import RankReport, RankState
 from workers.contract.timesheet import Bucket
 

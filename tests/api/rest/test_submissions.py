@@ -15,8 +15,8 @@ from typing import Any
 import httpx
 import pytest
 
-from orchestrator.adapters.storage import code_archives
-from orchestrator.core.model.states import JobState
+from orchestrator.jobs.model.states import JobState
+from orchestrator.storage import code_archives
 from tests.api.archives import zip_of, zipped
 from tests.api.cli.calls import job_file, keepstep
 from tests.api.conftest import Running

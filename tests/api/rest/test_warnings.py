@@ -9,11 +9,11 @@ from sqlalchemy import update
 
 from keepstep.client import Client
 from keepstep.protocol.verification import Verification
-from orchestrator.adapters.db.engine import write_transaction
-from orchestrator.adapters.db.tables import INCIDENTS
-from orchestrator.core.insights.job_warnings import MAX_PER_REASON
-from orchestrator.core.model.entities import Job
-from orchestrator.core.model.states import JobState
+from orchestrator.database.engine import write_transaction
+from orchestrator.database.tables import INCIDENTS
+from orchestrator.jobs.model.entities import Job
+from orchestrator.jobs.model.states import JobState
+from orchestrator.jobs.rules.insights.job_warnings import MAX_PER_REASON
 from tests.api.cli.calls import keepstep
 from tests.api.conftest import Running
 from tests.api.pages.histories import trained, warn

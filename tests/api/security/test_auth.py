@@ -16,7 +16,7 @@ from sqlalchemy import event
 
 from api.security import credentials
 from api.security.auth import OPEN_PATHS
-from orchestrator.adapters.db import write_probe
+from orchestrator.database import write_probe
 from tests.api.conftest import TOKEN, Running
 
 WRONG = [

@@ -14,7 +14,7 @@ import httpx
 import pytest
 import xxhash
 
-from orchestrator.adapters.storage.logs import LogStore, read_log
+from orchestrator.storage.logs import LogStore, read_log
 from tests.api.conftest import Running
 from tests.api.job_logs import Logs
 from tests.api.server_state import job as job  # a fixture

@@ -10,10 +10,10 @@ import pytest
 from typer.testing import CliRunner
 
 from keepstep.cli.main import app
-from orchestrator.adapters.storage import access
-from orchestrator.core.access.isolation import IsolationSupport, isolation_gaps
-from orchestrator.core.access.permissions import UserRecord, UserRole
-from orchestrator.core.model.projects import Project
+from orchestrator.accounts.model.permissions import UserRecord, UserRole
+from orchestrator.accounts.model.projects import Project
+from orchestrator.accounts.rules.isolation import IsolationSupport, isolation_gaps
+from orchestrator.storage import access
 from tests.api.conftest import TOKEN
 from tests.api.security.conftest import Team
 from tests.users import needs_root, open_to_nobody

@@ -13,8 +13,8 @@ from pathlib import Path
 import httpx
 import pytest
 
-from orchestrator.core.model.projects import Project
-from orchestrator.core.model.states import JobState
+from orchestrator.accounts.model.projects import Project
+from orchestrator.jobs.model.states import JobState
 from tests.api.security.conftest import Team
 from tests.api.server_state import change_job, store_checkpoints
 from tests.users import AS_NOBODY, NOBODY, needs_root

@@ -5,7 +5,7 @@ from __future__ import annotations
 from importlib.resources import files
 from pathlib import Path
 
-from orchestrator.principal import SERVER, Principal, ScopedService
+from orchestrator.accounts.principal import SERVER, Principal, ScopedService
 from tests.api.conftest import Running
 
 

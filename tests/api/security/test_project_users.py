@@ -8,13 +8,13 @@ from pathlib import Path
 import pytest
 
 from keepstep.client.errors import SettingsError
-from orchestrator.core.access.isolation import IsolationSupport
-from orchestrator.core.lifecycle.group_spec import build_group_spec
-from orchestrator.core.model.entities import Job, JobEvent
-from orchestrator.core.model.states import JobState
-from orchestrator.services.accounts import project_users
-from orchestrator.services.accounts.project_users import ProjectUsers
-from orchestrator.services.jobs.submission import new_job_id
+from orchestrator.accounts.rules.isolation import IsolationSupport
+from orchestrator.accounts.service import project_users
+from orchestrator.accounts.service.project_users import ProjectUsers
+from orchestrator.jobs.model.entities import Job, JobEvent
+from orchestrator.jobs.model.states import JobState
+from orchestrator.jobs.rules.lifecycle.group_spec import build_group_spec
+from orchestrator.jobs.service.submission import new_job_id
 from orchestrator.settings import load_server_settings
 from tests.api.conftest import Running
 from tests.api.security.conftest import Team

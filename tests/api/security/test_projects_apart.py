@@ -11,7 +11,7 @@ import httpx
 import pytest
 
 from api.security import auth
-from orchestrator.core.model.states import JobState
+from orchestrator.jobs.model.states import JobState
 from tests.api.archives import zipped
 from tests.api.old_uploads import write_upload
 from tests.api.pages.histories import trained

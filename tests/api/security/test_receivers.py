@@ -21,14 +21,14 @@ from standardwebhooks import Webhook, WebhookVerificationError
 
 from keepstep import Client
 from keepstep.client import ApiError
-from orchestrator.adapters.vault import FernetVault
-from orchestrator.core.lifecycle.decision import JobDecision
-from orchestrator.core.model.states import JobState
-from orchestrator.core.nodes.plan import NodePlan
-from orchestrator.core.nodes.records import NodeEventRecord
-from orchestrator.services.notifications import receivers
-from orchestrator.services.notifications.dispatcher import NotificationDispatcher
-from orchestrator.services.notifications.receivers import ReceiverService
+from orchestrator.database.vault import FernetVault
+from orchestrator.jobs.model.states import JobState
+from orchestrator.jobs.rules.lifecycle.decision import JobDecision
+from orchestrator.nodes.model.records import NodeEventRecord
+from orchestrator.nodes.rules.plan import NodePlan
+from orchestrator.notifications.service import receivers
+from orchestrator.notifications.service.dispatcher import NotificationDispatcher
+from orchestrator.notifications.service.receivers import ReceiverService
 from tests.api.cli.calls import keepstep
 from tests.api.conftest import Running
 from tests.api.monitoring import Receiver, receiving

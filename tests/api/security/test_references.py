@@ -13,16 +13,16 @@ import pytest
 from sqlalchemy import update
 
 from keepstep.client import Client
-from orchestrator.adapters.db.statements import insert_job
-from orchestrator.adapters.db.tables import EVENTS
-from orchestrator.core.model.states import JobState
-from orchestrator.core.submission.references import list_named_references, list_paths
-from orchestrator.services.jobs.retention import RetentionLoop
-from orchestrator.services.jobs.submission import new_job_id
+from orchestrator.database.statements import insert_job
+from orchestrator.database.tables import EVENTS
+from orchestrator.jobs.model.references import list_named_references, list_paths
+from orchestrator.jobs.model.states import JobState
+from orchestrator.jobs.service.retention import RetentionLoop
+from orchestrator.jobs.service.submission import new_job_id
 from tests.api.conftest import Running
 from tests.api.security.conftest import Team
 from tests.api.server_state import change_job, store_checkpoints
-from tests.orchestrator.adapters.db.values import new_job, submitted
+from tests.orchestrator.database.values import new_job, submitted
 from tests.orchestrator.make import spec
 from workers.checkpoint import catalog
 from workers.checkpoint.damage import corrupt_byte

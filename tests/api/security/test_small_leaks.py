@@ -5,8 +5,8 @@ from __future__ import annotations
 import httpx
 import pytest
 
-from orchestrator.adapters import senders
-from orchestrator.core.notifications.messages import Notification
+from orchestrator.notifications.rules.messages import Notification
+from orchestrator.notifications.service import senders
 from tests.api.conftest import Running
 from tests.api.monitoring import receiving
 from tests.api.security.conftest import Team

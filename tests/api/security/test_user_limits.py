@@ -12,8 +12,8 @@ from typing import Any
 import pytest
 from sqlalchemy import update
 
-from orchestrator.adapters.db.engine import write_transaction
-from orchestrator.adapters.db.tables import JOBS
+from orchestrator.database.engine import write_transaction
+from orchestrator.database.tables import JOBS
 from tests.api.conftest import TOKEN, Running
 from tests.api.security.conftest import Team
 from workers.contract.messages import CheckpointRecord

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from api.security import credentials
-from orchestrator.core.model.states import JobState
+from orchestrator.jobs.model.states import JobState
 from tests.api.cli.calls import keepstep
 from tests.api.security.conftest import Team
 from tests.api.server_state import change_job

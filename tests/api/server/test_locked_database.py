@@ -13,7 +13,7 @@ from contextlib import contextmanager
 import httpx
 import pytest
 
-from orchestrator.adapters.db import engine
+from orchestrator.database import engine
 from tests.api.conftest import Running
 
 HOLDER = """

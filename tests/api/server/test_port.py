@@ -18,7 +18,7 @@ from api.cli import doctor
 from api.server.port_guard import _bind_guard, guard_port
 from api.server.serve import _listen, _reserve_port
 from keepstep.client.errors import SettingsError
-from orchestrator.adapters.ray.cluster import cluster_processes, cluster_record, embedded_cluster
+from orchestrator.cluster.processes import cluster_processes, cluster_record, embedded_cluster
 from orchestrator.settings import ServerSettings, load_server_settings
 from tests.api.conftest import serving_at
 from tests.cluster.conftest import wait_for

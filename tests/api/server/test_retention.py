@@ -15,13 +15,13 @@ import pytest
 from fsspec.implementations.local import LocalFileSystem
 from sqlalchemy import func, insert, select, update
 
-from orchestrator.adapters.db.store import SqlStore
-from orchestrator.adapters.db.tables import EVENTS, JOBS
 from orchestrator.bootstrap import run_control_loops
-from orchestrator.core.actions import JobUpdate
-from orchestrator.services.jobs import retention
-from orchestrator.services.jobs.retention import RetentionLoop
-from orchestrator.services.jobs.submission import new_job_id
+from orchestrator.database.tables import EVENTS, JOBS
+from orchestrator.jobs.model.actions import JobUpdate
+from orchestrator.jobs.service import retention
+from orchestrator.jobs.service.retention import RetentionLoop
+from orchestrator.jobs.service.submission import new_job_id
+from orchestrator.jobs.store.sql_store import SqlStore
 from tests.api.archives import zip_of
 from tests.api.conftest import Running
 from workers.contract.messages import CheckpointRecord

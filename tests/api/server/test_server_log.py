@@ -30,7 +30,7 @@ def test_an_error_is_one_line() -> None:
 
 
 def test_job_events_are_logged(server: Running, caplog: pytest.LogCaptureFixture) -> None:
-    caplog.set_level(logging.INFO, "orchestrator.services.event_log")
+    caplog.set_level(logging.INFO, "orchestrator.event_log")
     for _ in range(2):
         answer = server.http.post("/api/v1/jobs", json=server.spec(secrets={"A": "hunter2"}), headers={"Idempotency-Key": "k"})
     path = f"/api/v1/jobs/{answer.json()['id']}"
@@ -41,9 +41,7 @@ def test_job_events_are_logged(server: Running, caplog: pytest.LogCaptureFixture
     server.control.reconciler.once()
     events = server.http.get(f"{path}/events").json()["items"]
     assert server.http.delete(path).status_code == 204
-    logged = [
-        json.loads(JsonLineFormatter().format(record)) for record in caplog.records if record.name == "orchestrator.services.event_log"
-    ]
+    logged = [json.loads(JsonLineFormatter().format(record)) for record in caplog.records if record.name == "orchestrator.event_log"]
     assert {line["job"] for line in logged} == {answer.json()["id"]}
     assert [(line["reason"], line["message"]) for line in logged[:-1]] == [(event["reason"], event["message"]) for event in events]
     assert {"Submitted", "SuspendRequested", "ResumeRequested", "CancelRequested", "Cancelled"} <= {event["reason"] for event in events}

@@ -9,7 +9,7 @@ import psutil
 import pytest
 
 from keepstep.client.errors import SettingsError
-from orchestrator.adapters.ray.cluster import cluster_record, embedded_cluster
+from orchestrator.cluster.processes import cluster_record, embedded_cluster
 from tests.cluster.conftest import Server, running, wait_for
 
 pytestmark = [pytest.mark.cluster, pytest.mark.exhaustive]

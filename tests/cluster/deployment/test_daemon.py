@@ -18,11 +18,11 @@ import psutil
 import pytest
 
 from keepstep.client.errors import SettingsError
-from orchestrator.adapters.ray import session
-from orchestrator.adapters.ray.cluster import cluster_processes, cluster_record, embedded_cluster
-from orchestrator.adapters.ray.connection import RayCluster
-from orchestrator.core.model.entities import NodeState
+from orchestrator.cluster import session
+from orchestrator.cluster.connection import RayCluster
+from orchestrator.cluster.processes import cluster_processes, cluster_record, embedded_cluster
 from orchestrator.errors import Unavailable
+from orchestrator.nodes.model.node import NodeState
 from tests.cluster.conftest import wait_for
 
 pytestmark = [pytest.mark.cluster, pytest.mark.exhaustive]
@@ -88,7 +88,7 @@ def nodes(cluster: cluster_record.ClusterRecord, state_dir: Path) -> Iterator[Ra
 
 def _ask(cluster: cluster_record.ClusterRecord, program: str) -> Any:
     """Run a Ray client in another process and return its variable ``answer``. It exits without waiting for Ray's threads."""
-    before = "import json, os, sys\nfrom orchestrator.adapters.ray import session\n"
+    before = "import json, os, sys\nfrom orchestrator.cluster import session\n"
     before += f"session.connect({cluster.address!r}, {cluster.ray_variables})\nimport ray\n"
     after = "\nprint(json.dumps(answer), flush=True)\nos._exit(0)"
     command = [sys.executable, "-c", before + program + after]
@@ -146,7 +146,7 @@ def test_its_processes_are_detached_from_the_servers_terminal(cluster: cluster_r
 # Deaf to SIGTERM, in a session of its own, and without a parent soon; the actor has made files in folders of the cluster too.
 DEAF_CHILD = """
 import subprocess
-from orchestrator.adapters.ray.cluster import cluster_record
+from orchestrator.cluster.processes import cluster_record
 
 @ray.remote(num_cpus=0)
 class Parent:
@@ -229,7 +229,7 @@ def test_a_node_restarts_without_a_server(cluster: cluster_record.ClusterRecord,
 
 def test_a_start_that_was_killed_midway_can_be_stopped(tmp_path: Path) -> None:
     program = (
-        "import sys; from pathlib import Path; from orchestrator.adapters.ray.cluster.embedded_cluster import start_cluster; "
+        "import sys; from pathlib import Path; from orchestrator.cluster.processes.embedded_cluster import start_cluster; "
         "start_cluster(Path(sys.argv[1]))"
     )
     with subprocess.Popen([sys.executable, "-c", program, str(tmp_path)]) as starter:

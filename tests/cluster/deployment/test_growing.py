@@ -14,7 +14,7 @@ from typing import Any
 import httpx
 import pytest
 
-from orchestrator.core.nodes.records import NodeReason
+from orchestrator.nodes.model.records import NodeReason
 from tests.cluster.conftest import wait_for
 from tests.cluster.hosts import NEEDS_HOSTS, Hosts
 

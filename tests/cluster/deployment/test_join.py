@@ -14,7 +14,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from orchestrator.adapters.ray.cluster import cluster_processes, embedded_cluster
+from orchestrator.cluster.processes import cluster_processes, embedded_cluster
 from tests.cluster.conftest import AS_MODULE, Server, running, wait_for
 from tests.cluster.hosts import run
 

@@ -16,10 +16,10 @@ import httpx
 import psutil
 import pytest
 
-from orchestrator.adapters.db.engine import open_engine
-from orchestrator.adapters.db.store import SqlStore
-from orchestrator.adapters.ray.cluster import cluster_record, embedded_cluster
-from orchestrator.core.model.states import JobState
+from orchestrator.cluster.processes import cluster_record, embedded_cluster
+from orchestrator.database.engine import open_engine
+from orchestrator.jobs.model.states import JobState
+from orchestrator.jobs.store.sql_store import SqlStore
 from workers.system.processes import CLUSTER_MARK
 
 pytestmark = [pytest.mark.cluster, pytest.mark.exhaustive]

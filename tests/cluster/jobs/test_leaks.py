@@ -14,7 +14,7 @@ from typing import Any
 import psutil
 import pytest
 
-from orchestrator.adapters.ray.cluster import cluster_record
+from orchestrator.cluster.processes import cluster_record
 from tests.cluster.conftest import FINAL, Job, Server, agent_of, wait_for
 from tests.cluster.inspecting import ray_view
 from workers.system.processes import CLUSTER_MARK, MARK

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from orchestrator.adapters.ray import session
-from orchestrator.adapters.ray.cluster import cluster_record, embedded_cluster
+from orchestrator.cluster import session
+from orchestrator.cluster.processes import cluster_record, embedded_cluster
 from tests.cluster.conftest import ROUND_STEPS, agent_of, kill, running, wait_for
 
 pytestmark = [pytest.mark.cluster, pytest.mark.exhaustive]

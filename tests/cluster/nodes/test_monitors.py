@@ -13,10 +13,10 @@ import psutil
 import pytest
 
 from keepstep.system.process_tree import read_process_state
-from orchestrator.adapters.ray.cluster import embedded_cluster
-from orchestrator.adapters.ray.connection import RayCluster, connect_cluster
-from orchestrator.adapters.ray.driver import client
-from orchestrator.adapters.ray.monitor_client import MonitorClient, make_monitor_client
+from orchestrator.cluster.connection import RayCluster, connect_cluster
+from orchestrator.cluster.driver import client
+from orchestrator.cluster.monitor_client import MonitorClient, make_monitor_client
+from orchestrator.cluster.processes import embedded_cluster
 from orchestrator.settings import load_server_settings
 from tests.cluster.conftest import SCRIPTS, wait_for
 from workers.contract.health import CheckLevel, CheckStatus, Condition, HealthReport

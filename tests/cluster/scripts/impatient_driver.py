@@ -5,7 +5,7 @@ import threading
 import time
 from pathlib import Path
 
-from orchestrator.adapters.ray.driver import monitors, program
+from orchestrator.cluster.driver import monitors, program
 
 
 def follow(file: Path) -> None:

@@ -4,8 +4,8 @@ import json
 import sys
 from pathlib import Path
 
-from orchestrator.adapters.ray import session
-from orchestrator.adapters.ray.cluster.cluster_record import ClusterRecord
+from orchestrator.cluster import session
+from orchestrator.cluster.processes.cluster_record import ClusterRecord
 
 cluster = ClusterRecord(**json.loads(Path(sys.argv[1]).read_text()))
 session.connect(cluster.address, cluster.ray_variables)

@@ -10,7 +10,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from orchestrator.adapters.ray.cluster import cluster_processes, cluster_record
+from orchestrator.cluster.processes import cluster_processes, cluster_record
 from tests.cluster.conftest import SCRIPTS, Server, wait_for
 from tests.users import open_to_nobody
 from workers.system.private_files import OTHERS, is_accessible

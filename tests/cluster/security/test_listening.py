@@ -15,7 +15,7 @@ import pytest
 from torch.distributed import TCPStore
 
 from keepstep.launcher.store_gate import STORE_HOST
-from orchestrator.adapters.ray.cluster import cluster_processes, embedded_cluster
+from orchestrator.cluster.processes import cluster_processes, embedded_cluster
 from tests.cluster.conftest import SCRIPTS, Server, agent_of, wait_for
 from tests.cluster.inspecting import LOOPBACK, listening
 from tests.users import needs_root

@@ -21,7 +21,7 @@ import httpx
 import psutil
 import pytest
 
-from orchestrator.adapters.ray.cluster import cluster_processes, embedded_cluster
+from orchestrator.cluster.processes import cluster_processes, embedded_cluster
 from tests.cluster.conftest import SCRIPTS, Job, Server, running, wait_for
 from tests.cluster.inspecting import ray_view
 from workers.system.processes import clean_up_groups

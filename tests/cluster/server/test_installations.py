@@ -12,10 +12,10 @@ import psutil
 import pytest
 from sqlalchemy import delete
 
-from orchestrator.adapters.db.engine import open_engine, write_transaction
-from orchestrator.adapters.db.store import SqlStore
-from orchestrator.adapters.db.tables import JOBS
-from orchestrator.adapters.ray.cluster import cluster_record, embedded_cluster
+from orchestrator.cluster.processes import cluster_record, embedded_cluster
+from orchestrator.database.engine import open_engine, write_transaction
+from orchestrator.database.tables import JOBS
+from orchestrator.jobs.store.sql_store import SqlStore
 from tests.cluster.conftest import Job, Server, wait_for
 from tests.cluster.inspecting import ray_view
 from workers.system.processes import MARK

@@ -12,10 +12,10 @@ import httpx
 import psutil
 import pytest
 
-from orchestrator.adapters.ray.cluster import cluster_processes, embedded_cluster
+from orchestrator.cluster.processes import cluster_processes, embedded_cluster
 from tests.cluster.conftest import Job, Server, kill, running, wait_for
 from tests.machine_speed import stretch_by_load
-from tests.orchestrator.adapters.db.conftest import PostgresServer
+from tests.orchestrator.database.conftest import PostgresServer
 
 pytestmark = pytest.mark.cluster
 MARK_S = 12.0  # the longest that a look waits for an answer, and some
@@ -108,7 +108,7 @@ def test_a_job_that_cannot_be_seen_is_marked_and_left_alone(own_server: Server, 
     job.wait_step(10)
     assert own_server.process is not None
     below = psutil.Process(own_server.process.pid).children()
-    (process,) = [p for p in below if "orchestrator.adapters.ray.driver.program" in p.cmdline()]
+    (process,) = [p for p in below if "orchestrator.cluster.driver.program" in p.cmdline()]
     first, victim = job.get(), job.pid(1)
     process.suspend()
     blind_at = time.time()

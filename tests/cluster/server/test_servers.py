@@ -16,9 +16,9 @@ import httpx
 import psycopg
 import pytest
 
-from orchestrator.adapters.ray.cluster import cluster_record, embedded_cluster
+from orchestrator.cluster.processes import cluster_record, embedded_cluster
 from tests.machine_speed import stretch_by_load
-from tests.orchestrator.adapters.db.conftest import PostgresServer
+from tests.orchestrator.database.conftest import PostgresServer
 
 pytestmark = [pytest.mark.cluster, pytest.mark.exhaustive]
 TOKEN = "a-token-that-all-servers-share"

@@ -9,7 +9,7 @@ import pytest
 
 from keepstep.protocol.report import StepTimes
 from keepstep.protocol.status_page import StatusPage
-from orchestrator.core.insights.bottleneck import BottleneckVerdict
+from orchestrator.jobs.rules.insights.bottleneck import BottleneckVerdict
 from tests.keepstep.warm import Warm
 from tests.orchestrator.bottlenecks import bottleneck_for
 

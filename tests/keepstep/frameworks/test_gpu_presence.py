@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from keepstep.run.reporting.errors import read_error
-from orchestrator.core.spec.job_spec import JobSpec
+from orchestrator.jobs.spec.job_spec import JobSpec
 from tests.accelerators.devices import PROGRAMS
 from tests.accelerators.gpu_jobs import GIVEN_TWO, build_driver, ends_of
 from tests.keepstep.warm import Warm

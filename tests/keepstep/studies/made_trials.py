@@ -11,7 +11,7 @@ from keepstep.studies.findings import Findings
 from keepstep.studies.runner import KINDS
 from keepstep.studies.study import Options, Reliability, Spec, StudiedJob, Study
 from keepstep.studies.trial import CurvePoint, Trial
-from orchestrator.core.spec.job_spec import JobSpec, dump_spec
+from orchestrator.jobs.spec.job_spec import JobSpec, dump_spec
 
 START_S, NODE_HOUR = 10.0, 36.0
 

@@ -9,11 +9,11 @@ import pytest
 from api.pages.charts.axes import AxisScale
 from api.pages.views.timeline import TimelineCurve, build_timeline
 from api.rest.serializers.jobs import serialize_incident
-from orchestrator.core.ledger.prices import Price
-from orchestrator.core.ledger.totals import FAILURES
-from orchestrator.core.model.periods import HOUR
-from orchestrator.core.model.states import JobState
-from orchestrator.services.jobs.results.costs import CostService, JobLedger
+from orchestrator.costs.model.periods import HOUR
+from orchestrator.costs.rules.prices import Price
+from orchestrator.costs.rules.totals import FAILURES
+from orchestrator.costs.service.costs import CostService, JobLedger
+from orchestrator.jobs.model.states import JobState
 from tests.simulation.driver import Run
 from tests.simulation.scenarios import incidents, submit, training, trains_again, until
 from tests.simulation.scenarios import run as run  # a fixture

@@ -6,10 +6,10 @@ import signal
 
 import pytest
 
-from orchestrator.core.model.states import JobState
-from orchestrator.core.nodes.operator_requests import start_drill
-from orchestrator.core.nodes.plan import NodePlan
-from orchestrator.core.nodes.records import NodeChange
+from orchestrator.jobs.model.states import JobState
+from orchestrator.nodes.model.records import NodeChange
+from orchestrator.nodes.rules.operator_requests import start_drill
+from orchestrator.nodes.rules.plan import NodePlan
 from tests.simulation.agents import BUG
 from tests.simulation.driver import Run
 from tests.simulation.group import SimGroup

@@ -12,7 +12,7 @@ from itertools import product
 
 import pytest
 
-from orchestrator.core.model.states import AttemptState, JobState
+from orchestrator.jobs.model.states import AttemptState, JobState
 from tests.simulation.checks import check_verdict
 from tests.simulation.driver import Run
 from tests.simulation.group import CHECKPOINT_EVERY, SimGroup

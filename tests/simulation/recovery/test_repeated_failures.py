@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from orchestrator.core.model.states import JobState
+from orchestrator.jobs.model.states import JobState
 from tests.simulation.driver import Run
 from tests.simulation.scenarios import (
     best_step,

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from orchestrator.core.model.states import JobState
+from orchestrator.jobs.model.states import JobState
 from tests.simulation.agents import SimAgent
 from tests.simulation.driver import ENDLESS, Run
 from tests.simulation.scenarios import best_step, held_nodes, job, lineup, recovers, starts, submit, until, with_nodes

@@ -6,7 +6,7 @@ import math
 
 import pytest
 
-from orchestrator.core.model.states import JobState
+from orchestrator.jobs.model.states import JobState
 from tests.simulation.driver import Run
 from tests.simulation.scenarios import (
     best_step,

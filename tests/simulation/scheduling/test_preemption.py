@@ -6,11 +6,11 @@ from typing import Any
 
 import pytest
 
-from orchestrator.core.lifecycle.inactive_jobs import run_deadline
-from orchestrator.core.model.projects import Project
-from orchestrator.core.model.states import JobState
-from orchestrator.core.spec.errors import InvalidSpecError
-from orchestrator.core.spec.job_spec import JobSpec
+from orchestrator.accounts.model.projects import Project
+from orchestrator.jobs.model.states import JobState
+from orchestrator.jobs.rules.lifecycle.inactive_jobs import run_deadline
+from orchestrator.jobs.spec.errors import InvalidSpecError
+from orchestrator.jobs.spec.job_spec import JobSpec
 from tests.simulation.driver import ENDLESS, Run
 from tests.simulation.group import SimGroup
 from tests.simulation.scenarios import (

@@ -10,7 +10,7 @@ from pathlib import Path
 import fsspec
 import pytest
 
-from orchestrator.core.lifecycle.group_spec import build_group_spec, build_storage_layout
+from orchestrator.jobs.rules.lifecycle.group_spec import build_group_spec, build_storage_layout
 from tests.keepstep.snapshot.object_store import s3_url as s3_url  # a fixture
 from tests.orchestrator.make import attempt, job, spec
 from tests.workers.local_agents import led_spec

@@ -15,10 +15,10 @@ import numpy as np
 import pytest
 from safetensors.numpy import load_file
 
-from orchestrator.adapters.storage import logs
-from orchestrator.adapters.storage.checkpoints import StoredCheckpoints
 from orchestrator.errors import Unavailable
-from orchestrator.services.jobs.results.files import JobFileReader
+from orchestrator.storage import logs
+from orchestrator.storage.checkpoints import StoredCheckpoints
+from orchestrator.storage.files import JobFileReader
 from tests.keepstep.snapshot.object_store import s3_url as s3_url  # a fixture
 from tests.workers.local_agents import led_spec
 from tests.workers.local_group import Group, coordinated

@@ -17,9 +17,9 @@ import pytest
 
 from keepstep.protocol.reasons import Reason
 from keepstep.state.tree import StateError
-from orchestrator.adapters.storage import logs
 from orchestrator.errors import RefusedError
-from orchestrator.services.jobs.results.files import JobFileReader
+from orchestrator.storage import logs
+from orchestrator.storage.files import JobFileReader
 from tests.keepstep.snapshot.object_store import s3_url as s3_url  # a fixture
 from tests.workers import make
 from tests.workers.local_agents import NO_SECRETS, led_spec
@@ -251,7 +251,7 @@ def test_a_name_cannot_leave_its_folder_in_a_store_that_resolves_dots(tmp_path: 
 
 
 def test_the_server_reads_a_limited_amount_of_indexes(s3_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("orchestrator.services.jobs.results.files.INDEXES_BYTES", 1 << 20)
+    monkeypatch.setattr("orchestrator.storage.files.INDEXES_BYTES", 1 << 20)
     for name in ("a.json", "b.json"):
         assert JobFileReader("job-x", s3_url, ()).list_files_below() == []
         files_folder(s3_url).write(name, [b'{"versions": {}}'.ljust(600_000)])

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from keepstep.launcher.command.command_line import split_command
-from orchestrator.services.jobs.results.files import JobFileReader
+from orchestrator.storage.files import JobFileReader
 from tests.keepstep.snapshot.object_store import s3_url as s3_url  # a fixture
 from tests.workers.local_agents import led_spec
 from tests.workers.local_group import Group

@@ -17,7 +17,7 @@ from safetensors.numpy import save
 
 from keepstep.common.file_formats import is_complete_file
 from keepstep.launcher.command.command_line import add_arguments, split_command
-from orchestrator.core.spec.job_spec import JobSpec
+from orchestrator.jobs.spec.job_spec import JobSpec
 from tests.workers.make import spec
 from workers.agent.files.script_resume import ScriptResume
 from workers.contract.group_spec import ResumePolicy

@@ -12,9 +12,9 @@ from unittest.mock import patch
 import pytest
 
 from keepstep.snapshot.formats.checkpoint_format import MANIFEST, CheckpointManifest, FileEntry, encode_manifest, frozen_file, rank_file
-from orchestrator.adapters.storage.checkpoints import StoredCheckpoints
 from orchestrator.errors import RefusedError, Unavailable
-from orchestrator.services.jobs.results.files import JobFileReader
+from orchestrator.storage.checkpoints import StoredCheckpoints
+from orchestrator.storage.files import JobFileReader
 from workers.checkpoint import catalog
 from workers.storage.folders import open_folder
 
@@ -56,7 +56,7 @@ def test_a_forged_index(tmp_path: Path) -> None:
 
 
 def test_long_paths_count_by_their_memory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("orchestrator.services.jobs.results.files.LIST_BYTES", 200_000)
+    monkeypatch.setattr("orchestrator.storage.files.LIST_BYTES", 200_000)
     for name in ("short", "\U0001f600" + "x" * 250):
         (tmp_path / "work" / name).mkdir(parents=True)
         for number in range(250):

@@ -9,10 +9,11 @@ from pathlib import Path
 
 import pytest
 
-from orchestrator.core.model.entities import ClusterView, DesiredNodeState, NodeState
-from orchestrator.core.nodes.availability import apply_cordons
-from orchestrator.core.nodes.plan import NodePlanInput, plan_nodes
-from orchestrator.core.nodes.records import NodeRecord
+from orchestrator.jobs.model.entities import ClusterView
+from orchestrator.nodes.model.node import DesiredNodeState, NodeState
+from orchestrator.nodes.model.records import NodeRecord
+from orchestrator.nodes.rules.availability import apply_cordons
+from orchestrator.nodes.rules.plan import NodePlanInput, plan_nodes
 from tests.orchestrator.make import NOW, node
 from tests.workers.health.metadata import Metadata, metadata
 from workers.contract.health import HealthReport, SpotNotice

@@ -20,7 +20,7 @@ from keepstep.protocol.peer_address import PeerAddress
 from keepstep.protocol.reasons import EventReason
 from keepstep.protocol.report import ErrorReport
 from keepstep.snapshot.formats.slots import StoredSnapshot
-from orchestrator.core.spec.job_spec import MAX_SECRETS_BYTES
+from orchestrator.jobs.spec.job_spec import MAX_SECRETS_BYTES
 from tests.workers.local_agents import led, led_spec
 from tests.workers.local_ranks import ranked
 from tests.workers.make import spec

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from orchestrator.core.nodes.suspects import gives_strike
+from orchestrator.nodes.rules.suspects import gives_strike
 from tests.workers.make import NOW, look, spec, status
 from workers.contract.group_spec import RuntimeSpec
 from workers.contract.messages import FailureClass, GroupPhase, Outcome

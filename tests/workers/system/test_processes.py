@@ -194,7 +194,7 @@ def test_folders_go_by_group_or_by_node(roots: tuple[Path, Path], job: str) -> N
 
 
 def test_temporary_files_have_room_for_the_sockets_of_ray(job: str) -> None:
-    """A path of at most 107 bytes; the embedded cluster has a root of its own, see orchestrator.adapters.ray.cluster.embedded_cluster."""
+    """A path of at most 107 bytes; the embedded cluster has a root of its own, see orchestrator.cluster.processes.embedded_cluster."""
     place = node_mark(f"{job}.1", 0, "ks-0123abcd")
     ray = "/ray/session_2026-12-31_23-59-59_123456_4194304/sockets/plasma_store"
     folder = processes.temporary_folder(place)

@@ -117,7 +117,7 @@ def test_bad_archives_are_refused_and_leave_nothing(server: Running, what: str) 
 
 
 def test_too_many_entries_are_refused(server: Running, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("orchestrator.adapters.storage.code_archives.MAX_ENTRIES", 5)
+    monkeypatch.setattr("orchestrator.storage.code_archives.MAX_ENTRIES", 5)
     assert "more than 5 entries" in put(server, GOOD).json()["detail"]
 
 
@@ -192,7 +192,7 @@ def test_flipped_bytes_are_found(server: Running) -> None:
 
 @pytest.mark.slow
 def test_bombs(server: Running, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("orchestrator.adapters.storage.code_archives.MAX_UNPACKED", 50 * 1024**2)
+    monkeypatch.setattr("orchestrator.storage.code_archives.MAX_UNPACKED", 50 * 1024**2)
     bomb = zip_of(("zeros", bytes(60 * 1024**2)))
     assert len(bomb) < 100_000
     assert "unpacks to more than" in put(server, bomb).json()["detail"]

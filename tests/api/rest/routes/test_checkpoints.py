@@ -20,7 +20,7 @@ from typer.testing import CliRunner
 
 from keepstep.cli.commands.checkpoints import _describe_condition as condition
 from keepstep.cli.main import app
-from orchestrator.adapters.storage.checkpoints import READERS
+from orchestrator.storage.checkpoints import READERS
 from tests.api.cli.calls import keepstep
 from tests.api.conftest import TOKEN, Running
 from tests.api.server_state import job as job  # a fixture

@@ -10,12 +10,12 @@ import pytest
 from keepstep.cli.commands import costs
 from keepstep.client import client
 from keepstep.common.formatting.ledger_buckets import BUCKETS
-from orchestrator.core.ledger.prices import Price
-from orchestrator.core.ledger.totals import WASTES
+from orchestrator.costs.rules.prices import Price
+from orchestrator.costs.rules.totals import WASTES
 from tests.api.cli.calls import keepstep
 from tests.api.conftest import Running
 from tests.api.server_state import set_prices
-from tests.orchestrator.adapters.db.placed_jobs import DONE, Placed, sheet
+from tests.orchestrator.database.placed_jobs import DONE, Placed, sheet
 from workers.contract.timesheet import TIMED_BUCKETS, Bucket
 
 

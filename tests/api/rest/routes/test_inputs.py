@@ -14,10 +14,10 @@ from sqlalchemy import update
 
 from keepstep.client.client import Client
 from keepstep.client.errors import ApiError
-from orchestrator.adapters.db.tables import JOBS
-from orchestrator.core.lifecycle.group_spec import build_group_spec
-from orchestrator.core.model.entities import Attempt
-from orchestrator.core.model.states import AttemptState
+from orchestrator.database.tables import JOBS
+from orchestrator.jobs.model.entities import Attempt
+from orchestrator.jobs.model.states import AttemptState
+from orchestrator.jobs.rules.lifecycle.group_spec import build_group_spec
 from tests.api.conftest import Running
 from tests.api.old_uploads import write_upload
 from tests.keepstep.snapshot.object_store import s3_url  # noqa: F401

@@ -15,8 +15,8 @@ import pytest
 
 from api.http.timestamps import format_utc
 from api.rest.routes.jobs import fingerprint_spec
-from orchestrator.core.model.stops import Stop, StopCause
-from orchestrator.core.spec.job_spec import JobSpec
+from orchestrator.jobs.model.stops import Stop, StopCause
+from orchestrator.jobs.spec.job_spec import JobSpec
 from tests.api.awkward_texts import ARGV
 from tests.api.conftest import Running
 

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from api.rest import log_stream
-from orchestrator.adapters.storage.logs import LogStore
+from orchestrator.storage.logs import LogStore
 from tests.api.conftest import Running
 from tests.api.job_logs import Logs, restarted
 from workers.logs.timestamps import RECORD

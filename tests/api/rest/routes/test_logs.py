@@ -18,7 +18,7 @@ from api.http import threads
 from api.rest import log_stream
 from api.rest.log_stream import SKIPPED_NOTE, LogStreamCursor, parse_cursor
 from keepstep.client.transport import StreamEvent
-from orchestrator.adapters.storage.logs import LONGEST_LINE, LogPosition, LogStore, read_log, split_lines
+from orchestrator.storage.logs import LONGEST_LINE, LogPosition, LogStore, read_log, split_lines
 from tests.api.conftest import Running
 from tests.api.job_logs import Logs, restarted
 from workers.logs.parts import PART_BYTES

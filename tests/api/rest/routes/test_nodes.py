@@ -12,19 +12,19 @@ import pytest
 from keepstep import Client
 from keepstep.client import ApiError
 from keepstep.protocol.reasons import EventReason, Reason
-from orchestrator.core.actions import JobUpdate
-from orchestrator.core.lifecycle.decision import JobDecision
-from orchestrator.core.model.entities import JobEvent
-from orchestrator.core.model.states import JobState
-from orchestrator.core.nodes.plan import NodePlanInput, plan_nodes
-from orchestrator.services.notifications.dispatcher import NotificationDispatcher
-from orchestrator.services.notifications.receivers import ReceiverService
+from orchestrator.jobs.model.actions import JobUpdate
+from orchestrator.jobs.model.entities import JobEvent
+from orchestrator.jobs.model.states import JobState
+from orchestrator.jobs.rules.lifecycle.decision import JobDecision
+from orchestrator.nodes.rules.plan import NodePlanInput, plan_nodes
+from orchestrator.notifications.service.dispatcher import NotificationDispatcher
+from orchestrator.notifications.service.receivers import ReceiverService
 from tests.api.awkward_texts import EVIL, PROSE, control_characters
 from tests.api.cli.calls import in_terminal, keepstep
 from tests.api.conftest import Running
 from tests.api.monitoring import Receiver, scrape
 from tests.api.monitoring import receiver as receiver  # a fixture
-from tests.orchestrator.core.nodes.fleet import fault
+from tests.orchestrator.nodes.fleet import fault
 from tests.simulation.clock import Dice, SimClock
 from tests.simulation.cluster import SimCluster
 from workers.contract.health import HealthReport

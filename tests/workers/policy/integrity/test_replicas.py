@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from keepstep.protocol.replicas import ReplicaDigest
-from orchestrator.core.nodes.suspects import gives_strike
+from orchestrator.nodes.rules.suspects import gives_strike
 from tests.workers.make import GENERATION, NOW, chosen, group, held, look, rank, said, spec, status, why, with_memory
 from tests.workers.make import found as stored
 from workers.contract.protection import Rollback

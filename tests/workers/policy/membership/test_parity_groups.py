@@ -8,7 +8,7 @@ from itertools import combinations_with_replacement
 import pytest
 
 from keepstep.protocol.peer_address import PeerAddress
-from orchestrator.core.scheduling.pool import NodeCapacity, NodePool
+from orchestrator.scheduling.rules.pool import NodeCapacity, NodePool
 from tests.workers.make import spec
 from workers.contract.machines import is_concentrated
 from workers.contract.messages import NodePlace

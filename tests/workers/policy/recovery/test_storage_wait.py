@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from keepstep.protocol.reasons import Reason
-from orchestrator.core.nodes.suspects import gives_strike
+from orchestrator.nodes.rules.suspects import gives_strike
 from tests.workers.make import (
     END,
     GENERATION,

@@ -1,0 +1,1 @@
+"""Users, tokens and projects, and what each may do. Start with ``principal``."""

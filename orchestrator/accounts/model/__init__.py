@@ -1,0 +1,1 @@
+"""PURE: users, roles and projects."""

@@ -1,0 +1,1 @@
+"""PURE: how much a user may occupy, and whose jobs stay apart."""

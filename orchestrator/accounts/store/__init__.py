@@ -1,0 +1,1 @@
+"""Users, projects and the audit log in SQL."""

@@ -1,1 +1,0 @@
-"""Connects the server to its database, Ray, storage and mail. See ``orchestrator.ports``."""

@@ -1,4 +1,0 @@
-"""The database: SQLite or PostgreSQL.
-
-Start with ``tables`` and ``store``.
-"""

@@ -1,1 +1,0 @@
-"""The SQL that reads and writes each kind of record."""

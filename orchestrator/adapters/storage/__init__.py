@@ -1,1 +1,0 @@
-"""The server's access to storage: code bundles, logs and checkpoints."""

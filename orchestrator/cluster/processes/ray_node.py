@@ -1,0 +1,198 @@
+"""Runs one node of a Ray cluster. Its processes end with this one.
+
+To "drain" the node is to announce its shutdown and wait until its jobs have saved or moved.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+import signal
+import sys
+import tempfile
+import threading
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from orchestrator.cluster import tls
+from orchestrator.cluster.processes import capacity, node_processes
+from orchestrator.cluster.processes.node_drain import NodeDrain, read_drain_seconds
+from orchestrator.cluster.processes.session_folder import SessionFolder
+from orchestrator.cluster.session import ray_environment
+from orchestrator.errors import Unavailable
+from workers.system import ray_tls
+from workers.system.private_files import make_private
+
+if TYPE_CHECKING:
+    from ray._private.node import Node
+
+CHECK_INTERVAL_S = 1.0
+OBJECT_STORE_BYTES = 200 * 1024**2  # small, because /dev/shm is for snapshots
+SESSIONS = "session_2*"  # Ray's folders, one for each start
+NODE_SETTINGS = {
+    "RAY_USAGE_STATS_ENABLED": "0",
+    "RAY_raylet_start_wait_time_s": "5",  # for one check of whether the raylet has registered
+}
+
+
+@dataclass(frozen=True)
+class MachineOptions:
+    """What this machine offers, and how others reach it.
+
+    None: all that this process may use, but only 80 % of that memory.
+
+    ``name``: of its node; None: the host's name. Raises SettingsError if it is invalid.
+    """
+
+    address: str | None = None
+    cpus: int | None = None
+    gpus: int | None = None
+    memory_gb: float | None = None
+    labels: Mapping[str, str] = field(default_factory=dict)
+    name: str | None = None
+
+    def __post_init__(self) -> None:
+        if self.name is not None:
+            capacity.check_name(self.name)
+
+
+@dataclass(frozen=True)
+class NodeOptions:
+    """How to start a node.
+
+    ``head``: host:port of the cluster to join. None makes this node the head of a new one, at
+    ``port``. ``ray_folder``: for Ray's files, in a folder that we close to other users; None: a
+    temporary one. ``log``: for Ray's output; None: it goes where ours does. ``variables``:
+    additions to the environment of the node and its jobs.
+    """
+
+    machine: MachineOptions
+    head: str | None = None
+    port: int = 0
+    ray_folder: Path | None = None
+    log: Path | None = None
+    variables: Mapping[str, str] = field(default_factory=dict, repr=False)
+
+
+@dataclass(frozen=True)
+class RunningNode:
+    """What a node offers to jobs. ``cluster``: host:port of its head."""
+
+    cluster: str
+    name: str
+    cpus: int
+    gpus: int
+    memory_gb: float
+
+
+def run_ray_node(
+    options: NodeOptions,
+    stop: threading.Event,
+    on_running: Callable[[RunningNode], None],
+    say: Callable[[str], None],
+) -> None:
+    """Run a node until ``stop`` is set, and then drain it. A process can do that only once.
+
+    Raises Unavailable if the node cannot start, or if one of Ray's processes ends.
+    """
+    drain_s = read_drain_seconds()
+    os.environ.update(options.variables)
+    for name, value in (ray_environment(token=None) | NODE_SETTINGS).items():
+        os.environ.setdefault(name, value)  # before Ray is imported
+    dead_processes = []
+    with _prepare_ray_folder(options.ray_folder) as temp_dir:
+        pem = temp_dir.with_name("worker.pem" if options.head else "head.pem")
+        tls.prepare_process(options.head, options.machine.address, pem)
+        node = _start_node(options, temp_dir)
+        try:
+            folder = SessionFolder(temp_dir.parent, Path(node.get_session_dir_path()))
+            on_running(_describe_node(options.machine, node))
+            while not stop.wait(CHECK_INTERVAL_S):
+                dead_processes = node.dead_processes()
+                if dead_processes:
+                    break
+                folder.tend()  # undo the work of cleaners of /tmp, and trim Ray's logs
+            if not dead_processes:
+                # Ray's processes block SIGINT, so the first Ctrl-C has spared them. Another one
+                # ends the drain.
+                signal.signal(signal.SIGINT, lambda number, _: sys.exit(128 + number))
+                NodeDrain(node, drain_s, say).run()
+        finally:
+            node.kill_all_processes(check_alive=False, allow_graceful=True)
+    if not dead_processes:
+        return
+    kind, process = dead_processes[0]
+    # A temporary folder is gone by now.
+    log = f"; its log is in {node.get_logs_dir_path()}" if options.ray_folder else ""
+    raise Unavailable(f"ray: {kind} ended with exit code {process.returncode}{log}")
+
+
+def _describe_node(machine: MachineOptions, node: Node) -> RunningNode:
+    resources = node.get_resource_and_label_spec()
+    return RunningNode(
+        node.gcs_address,
+        machine.name or capacity.machine_name(),
+        int(resources.num_cpus),
+        int(resources.num_gpus),
+        round(resources.memory / 2**30, 1),
+    )
+
+
+def _start_node(options: NodeOptions, temp_dir: Path) -> Node:
+    from ray._private import services
+
+    node_processes.omit_raylet_helpers()
+    machine = options.machine
+    address = machine.address or services.get_node_ip_address(options.head)
+    memory_gb = machine.memory_gb or capacity.default_memory_gb()
+    role = {"gcs_address": options.head} if options.head else {"gcs_server_port": options.port}
+    try:
+        return node_processes.start_ray_node(
+            node_ip_address=address,
+            node_name=machine.name or capacity.machine_name(),
+            num_cpus=capacity.usable_cpus() if machine.cpus is None else machine.cpus,
+            num_gpus=machine.gpus,
+            memory=int(memory_gb * 2**30),
+            object_store_memory=OBJECT_STORE_BYTES,
+            temp_dir=str(temp_dir),
+            labels=dict(machine.labels),
+            **role,
+        )
+    except Unavailable:
+        raise
+    except Exception as error:  # Ray raises plain ones too
+        # With TLS, the check of the head's certificate has already compared the token.
+        hint = "" if ray_tls.is_enabled() else ". RAY_AUTH_TOKEN must be the same as on the head"
+        raise Unavailable(f"ray: this node did not start: {error}{hint}") from error
+
+
+@contextmanager
+def _prepare_ray_folder(chosen: Path | None) -> Iterator[Path]:
+    """Yield the folder for Ray's files: ``chosen``, or a temporary one.
+
+    Ray makes its folder writable for all users, so we put it into a parent that they cannot enter.
+    Of earlier starts in ``chosen``, only the logs of the last one stay. Raises Unavailable if the
+    folder cannot be used.
+    """
+    if chosen is None:
+        with tempfile.TemporaryDirectory(
+            prefix="keepstep-", dir="/tmp", ignore_cleanup_errors=True
+        ) as parent:
+            yield Path(parent) / "ray"
+        return
+    try:
+        chosen.parents[1].mkdir(parents=True, exist_ok=True)
+        make_private(chosen.parent)
+    except OSError as error:
+        raise Unavailable(f"ray: cannot use {chosen}: {error}") from error
+    for old in sorted(chosen.glob(SESSIONS))[:-1]:
+        shutil.rmtree(old, ignore_errors=True)
+    for socket in chosen.glob(f"{SESSIONS}/sockets/*"):
+        # ``SessionFolder`` replaces a removed socket with a link, which dangles after its process
+        # has ended. Ray would take that name for free, and fail to bind it.
+        if not socket.exists():
+            socket.unlink(missing_ok=True)
+    yield chosen

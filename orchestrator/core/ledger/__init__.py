@@ -1,1 +1,0 @@
-"""PURE: where the time and the money of jobs went. Start with ``booking``."""

@@ -1,1 +1,0 @@
-"""PURE: the values that all rules share. Start with ``entities``: jobs, attempts and nodes."""

@@ -1,5 +1,0 @@
-"""PURE: the gang scheduler. Start with ``scheduler``.
-
-It knows nothing about attempts or Ray, so traces and property tests run through the same
-code as a cluster.
-"""

@@ -1,1 +1,0 @@
-"""PURE: completes and checks a new job: its defaults, its script and the data it needs."""

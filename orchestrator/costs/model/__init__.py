@@ -1,0 +1,1 @@
+"""PURE: periods in which jobs held nodes, and cost limits."""

@@ -1,0 +1,1 @@
+"""PURE: books time, and derives cost and goodput from it. Start with ``booking``."""

@@ -1,0 +1,1 @@
+"""Answers what jobs cost, and checks their limits in each reconciler pass."""

@@ -1,0 +1,1 @@
+"""The ledger, cost limits and idle GPUs in SQL."""

@@ -1,0 +1,4 @@
+"""What the stores of all features share: connections, tables and rows, in SQLite or PostgreSQL.
+
+Start with ``tables``.
+"""

@@ -1,0 +1,135 @@
+"""Converts dataclasses to rows and back.
+
+``decode_row(cls, table, encode_row(table, x)) == x``.
+
+Characters that a database rejects (NUL, lone surrogates) are stored as escapes, so a rank's raw
+output never makes a write fail.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Mapping
+from dataclasses import asdict, fields, is_dataclass
+from functools import cache, lru_cache
+from typing import Any, TypeVar
+
+from pydantic import TypeAdapter
+from pydantic_core import PydanticSerializationError, from_json, to_json
+from sqlalchemy import Table
+
+from keepstep.protocol.sanitizing import escape_text
+from orchestrator.database.tables import JOBS, STATUS
+from orchestrator.errors import UnreadableRecordError
+from orchestrator.jobs.model.entities import Attempt, Job, JobEvent, TrackedCheckpoint
+from orchestrator.jobs.spec.job_spec import JobSpec
+from orchestrator.jobs.spec.value_types import STORED
+from workers.contract.messages import Incident, RankReport
+
+T = TypeVar("T")
+_ADAPTERS: dict[type, TypeAdapter[Any]] = {
+    cls: TypeAdapter(cls) for cls in (Job, Attempt, JobEvent, Incident, TrackedCheckpoint)
+}
+_RANKS = TypeAdapter(tuple[RankReport, ...])
+MANY_RANKS_CHARS = 250_000  # characters; about 256 ranks
+_STATUS_FIELDS = tuple(field.name for field in fields(Job) if field.name not in JOBS.columns)
+
+
+def encode_row(table: Table, value: Any, names: Collection[str] | None = None) -> dict[str, Any]:
+    """Return the fields of ``value`` as a row of ``table``, or only those in ``names``.
+
+    Columns for which ``value`` has no field are left out. So is an ``id`` of None, so that the
+    database assigns one.
+    """
+    is_json = _flag_json_columns(table)
+    row = {}
+    for name in is_json if names is None else names:
+        if table is JOBS and name == STATUS:
+            item: Any = {field: getattr(value, field) for field in _STATUS_FIELDS}
+        elif hasattr(value, name) and (name != "id" or value.id is not None):
+            item = getattr(value, name)
+        else:
+            continue
+        row[name] = encode_json(item) if is_json[name] else escape_for_text_column(item)
+    return row
+
+
+def require_readable(cls: type, table: Table, records: Iterable[Any]) -> list[dict[str, Any]]:
+    """Return the rows of the ``records``.
+
+    Raises UnreadableRecordError if one could not be read back whole.
+    """
+    rows = [encode_row(table, record) for record in records]
+    for columns in rows:
+        decode_row(cls, table, columns)
+    return rows
+
+
+def decode_row(cls: type[T], table: Table, columns: Mapping[str, Any]) -> T:
+    """Return the ``cls`` that is stored in ``columns``. Raises UnreadableRecordError."""
+    try:
+        values = decode_columns(table, columns)
+        if table is JOBS:
+            values |= values.pop(STATUS)
+        loaded: T = _ADAPTERS[cls].validate_python(values)
+    except (ValueError, TypeError) as error:
+        raise UnreadableRecordError(
+            columns["id" if cls is Job else "job_id"], table.name
+        ) from error
+    return loaded
+
+
+def decode_columns(table: Table, columns: Mapping[str, Any]) -> dict[str, Any]:
+    """Return ``columns`` with their JSON parsed. Raises ValueError."""
+    is_json = _flag_json_columns(table)
+    return {
+        name: _decode_json(name, item) if is_json[name] else item for name, item in columns.items()
+    }
+
+
+@cache
+def _flag_json_columns(table: Table) -> dict[str, bool]:
+    """Map each column name to whether the column holds JSON."""
+    return {column.name: bool(column.info.get("json")) for column in table.columns}
+
+
+def escape_for_text_column(item: Any) -> Any:
+    """Return ``item`` with all characters escaped that a text column cannot hold."""
+    return escape_text(str(item)) if isinstance(item, str) else item
+
+
+def encode_json(item: Any) -> str:
+    """Return ``item`` as JSON, with escapes for characters that cannot be encoded."""
+    try:
+        return to_json(item, inf_nan_mode="strings").decode()
+    except PydanticSerializationError:
+        return to_json(_escape_nested(item), inf_nan_mode="strings").decode()
+
+
+def _escape_nested(item: Any) -> Any:
+    """Return ``item`` as plain dicts and lists, with all texts escaped for a text column."""
+    if is_dataclass(item) and not isinstance(item, type):
+        item = asdict(item)
+    if isinstance(item, Mapping):
+        return {escape_for_text_column(key): _escape_nested(inner) for key, inner in item.items()}
+    if isinstance(item, list | tuple):
+        return [_escape_nested(inner) for inner in item]
+    return escape_for_text_column(item)
+
+
+def _decode_json(name: str, text: str) -> Any:
+    # Only long lists of ranks are worth a place in the small cache.
+    if name == "ranks" and len(text) > MANY_RANKS_CHARS:
+        return _parse_many_ranks(text)
+    # The spec's strict types accept a list as a tuple only when they parse JSON themselves.
+    return _parse_spec(text) if name == "spec" else from_json(text)
+
+
+# Ranks change seldom, but each reconciler pass and each page of a list reads them.
+@lru_cache(maxsize=8)
+def _parse_many_ranks(text: str) -> tuple[RankReport, ...]:
+    return _RANKS.validate_python(from_json(text))
+
+
+@lru_cache(maxsize=5000)  # a row is read again after each change, but its spec rarely changes
+def _parse_spec(text: str) -> JobSpec:
+    return JobSpec.model_validate_json(text, context=STORED)

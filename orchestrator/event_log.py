@@ -1,0 +1,37 @@
+"""Copies events of jobs and nodes to the server's log."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterable
+
+from keepstep.protocol.reasons import mark_if_from_job
+from orchestrator.jobs.model.entities import JobEvent
+from orchestrator.nodes.model.records import NodeEventRecord
+
+_log = logging.getLogger(__name__)
+
+
+def log_events(*events: JobEvent) -> None:
+    """Log events. Call this after they are saved."""
+    for event in events:
+        log_fields = {
+            "job": event.job_id,
+            "attempt": event.attempt,
+            "generation": event.generation,
+            "rank": event.rank,
+            "reason": event.reason,
+        }
+        # ``mark_if_from_job`` puts "[job]" before a message that contains text written by the job.
+        _log.info("%s", mark_if_from_job(event.message, event.source), extra=log_fields)
+
+
+def log_node_events(events: Iterable[NodeEventRecord]) -> None:
+    """Log events. Call this after they are saved."""
+    for event in events:
+        _log.info(
+            "%s: %s",
+            event.node or "cluster",
+            event.message,
+            extra={"node": event.node, "reason": event.reason, "actor": event.actor},
+        )

@@ -1,0 +1,1 @@
+"""The control loop: observe, decide, save, act. Start with ``reconciler``."""

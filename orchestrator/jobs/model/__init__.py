@@ -1,0 +1,1 @@
+"""PURE: jobs, attempts, and the decisions about them. Start with ``entities``."""

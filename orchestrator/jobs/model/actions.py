@@ -1,0 +1,94 @@
+"""A plan: for each job one update that is saved atomically, followed by idempotent actions.
+
+PURE values.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+
+from orchestrator.costs.model.periods import LedgerPeriod
+from orchestrator.jobs.model.entities import Attempt, Job, JobEvent
+from orchestrator.jobs.model.states import JobState
+from workers.contract.assignment import Assignment
+from workers.contract.group_spec import GroupSpec
+from workers.contract.messages import CheckpointCheck, CheckpointRecord, Incident
+
+
+@dataclass(frozen=True)
+class CreateGroup:
+    """Create the group. ``secrets``: names of the secrets that it requires."""
+
+    spec: GroupSpec
+    secrets: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True)
+class AssignGroup:
+    """Reserve the assignment's new nodes, and pass it to the coordinator.
+
+    ``secrets``: names of the secrets whose newest values go with it.
+    """
+
+    spec: GroupSpec
+    assignment: Assignment
+    secrets: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True)
+class RemoveGroup:
+    """Remove everything that is left of the attempt in Ray and on the nodes."""
+
+    job_id: str
+    attempt: int
+
+
+ReconcilerAction = CreateGroup | AssignGroup | RemoveGroup
+
+
+@dataclass(frozen=True, slots=True)
+class JobUpdate:
+    """The decision about one job.
+
+    ``job`` carries the version that was read; the store writes version + 1.
+
+    ``changed`` is False if nothing needs saving. The actions run anyway.
+    """
+
+    job: Job
+    attempt: Attempt | None
+    events: tuple[JobEvent, ...] = ()
+    incidents: tuple[Incident, ...] = ()  # upserted by (job, attempt, generation)
+    checkpoints: tuple[CheckpointRecord, ...] = ()  # upserted by url
+    pruned: tuple[str, ...] = ()  # urls of checkpoints to delete from the database
+    checks: tuple[CheckpointCheck, ...] = ()  # results of reading checkpoints back, oldest first
+    actions: tuple[ReconcilerAction, ...] = ()
+    changed: bool = True
+    periods: tuple[LedgerPeriod, ...] = ()  # of the attempt; upserted by number
+    # The job has failed without saving its last steps, so the ledger books their time as lost.
+    lost_steps: int = 0
+    same_ranks: bool = False  # the attempt's row has these ranks already, which can take megabytes
+
+    @property
+    def explanation_only(self) -> bool:
+        """Whether only the explanation of a waiting job changed, such as its queue position.
+
+        Such updates are saved together in one transaction, because the whole queue may have one.
+        """
+        return (
+            self.changed
+            and self.job.state is JobState.PENDING
+            and not self.events
+            and not self.actions
+        )
+
+
+@dataclass(frozen=True)
+class ReconcilePlan:
+    """What one pass of the reconciler saves and does."""
+
+    updates: tuple[JobUpdate, ...]
+    look_again_at: float | None  # Unix seconds; None: only when something changes
+    stray_removals: tuple[RemoveGroup, ...] = ()  # stray groups to remove
+    # Job id -> log message about a decision or booking that failed.
+    broken: dict[str, str] = field(default_factory=dict)

@@ -1,0 +1,340 @@
+"""Jobs, attempts and groups, as the control plane knows them.
+
+PURE values. The store maps jobs and attempts to rows.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field, replace
+from enum import StrEnum
+
+from keepstep.protocol.reasons import CONTROL
+from orchestrator.accounts.model.projects import DEFAULT_PROJECT
+from orchestrator.costs.model.cost_limits import CostLimit
+from orchestrator.costs.model.periods import AttemptMeter, WaitTimes
+from orchestrator.jobs.model.absence import GroupAbsence
+from orchestrator.jobs.model.pace import JobPace
+from orchestrator.jobs.model.states import AttemptState, JobState
+from orchestrator.jobs.model.stops import Stop, StopCause
+from orchestrator.jobs.spec.job_spec import JobSpec
+from orchestrator.nodes.model.node import Node
+from orchestrator.scheduling.model.claims import SchedulingStatus
+from orchestrator.scheduling.model.workloads import SchedulerConfig
+from workers.contract.health import NodeFault
+from workers.contract.messages import (
+    CheckpointRecord,
+    Failure,
+    GroupReport,
+    Incident,
+    NodePlace,
+    Origin,
+    Outcome,
+    RankReport,
+    SaveProgress,
+)
+from workers.contract.protection import ProtectionState
+
+IdleGpus = dict[str, list[int]]  # node id -> numbers of the GPUs that a job leaves idle there
+
+
+@dataclass(frozen=True)
+class JobDependencies:
+    """The state of the jobs that must end before this one starts.
+
+    ``awaits``: ids of the jobs in ``after`` that have not ended.
+    """
+
+    awaits: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True)
+class AwaitedJob:
+    """A job that another one awaits."""
+
+    name: str
+    state: JobState
+
+
+@dataclass(frozen=True)
+class JobPause:
+    """Since when a job has stood at ``step``; None: it does not pause.
+
+    ``reported_at``: of its last long pause. See ``pauses``.
+    """
+
+    since: float | None = None
+    step: int | None = None
+    reported_at: float | None = None
+
+
+class SaveTier(StrEnum):
+    SNAPSHOTS = "snapshots"
+    PEERS = "peers"
+    CHECKPOINTS = "checkpoints"
+
+
+@dataclass(frozen=True)
+class SaveLag:
+    """What has happened since one tier got ``saved_step``. Seconds are training time."""
+
+    saved_step: int = 0
+    steps: int = 0
+    seconds: float = 0.0
+    written: int = 0  # most bytes of any write
+    idle_s: float = 0.0  # since ``written`` grew
+    cause: str = ""  # the job's last error
+    is_overdue: bool = False
+
+
+@dataclass(frozen=True)
+class SaveBacklog:
+    """How far saving is behind training, as of ``step``.
+
+    ``write_s``: of the slowest checkpoint. See ``overdue_saves``.
+    """
+
+    lags: dict[SaveTier, SaveLag] = field(default_factory=dict)
+    step: int | None = None
+    write_s: float = 0.0
+    overdue_since: float | None = None
+
+    @property
+    def lacks_checkpoints(self) -> bool:
+        return self.lags.get(SaveTier.CHECKPOINTS, SaveLag()).is_overdue
+
+
+@dataclass(frozen=True, slots=True)
+class Job:
+    """A job with its spec, its user's requests and its status.
+
+    ``version`` detects conflicting writes, except to ``cost_limit``, which guards itself. A new
+    field needs a default, but no migration: the store keeps it in the column ``status``.
+
+    Times are Unix seconds. ``attempt`` is the number of the newest attempt, 0 before the first.
+    """
+
+    id: str
+    name: str
+    spec: JobSpec
+    state: JobState
+    reason: str
+    message: str
+    created_at: float
+    version: int = 1
+    stop: Stop | None = None  # None: it should run
+    # The operator whose suspension only operators may end; it outlasts a cancel.
+    suspended_by: str | None = None
+    # Start of the current suspension, or of the wait after a preemption.
+    suspended_at: float | None = None
+    suspended_s: float = 0.0  # total length of earlier suspensions since it first ran
+    resumed_at: float | None = None  # when it was last put back into the queue
+    parent: str | None = None  # id of the job that it retries, which may be deleted by now
+    origin: Origin | None = None  # the checkpoint that it started from
+    # For a retry that resumes: the job that began the training. Its id gives the ranks' seeds.
+    first_job_id: str | None = None
+    deleting_at: float | None = None  # when the removal of its folder began
+    attempt: int = 0
+    generation: int = -1  # newest generation started, over all attempts
+    step: int | None = None
+    best_step: int | None = None
+    longest_pause: float = 0.0  # longest time between two steps that was not a hang, seconds
+    checkpoint_step: int | None = None  # of the newest committed checkpoint
+    metrics: dict[str, float] = field(default_factory=dict)
+    failures: tuple[Failure, ...] = ()  # charged to the restart budgets, newest last
+    restarts: int = 0  # of its ranks, over all attempts
+    stalled: int = 0  # attempts lost in a row without a new best step
+    # Oldest first; the next attempt that trains closes them.
+    open_incidents: tuple[Incident, ...] = ()
+    unreachable_since: float | None = None
+    pause: JobPause = JobPause()
+    backlog: SaveBacklog = field(default_factory=SaveBacklog)
+    # First time RUNNING, or when its ranks began if they ended before.
+    started_at: float | None = None
+    ended_at: float | None = None
+    saving: SaveProgress | None = None  # the checkpoint that is being written
+    pace: JobPace = field(default_factory=JobPace)
+    # When the reconciler must decide again even if nothing changes.
+    look_again_at: float | None = None
+    waits: WaitTimes = field(default_factory=WaitTimes)  # since its submit, without the current one
+    project: str = DEFAULT_PROJECT
+    user: str = "admin"  # who submitted it
+    chosen: tuple[str, ...] = ()  # dotted names of the spec's fields that the server chose
+    turn: SchedulingStatus = field(default_factory=SchedulingStatus)  # the scheduler's state
+    chain: JobDependencies = field(default_factory=JobDependencies)
+    cost_limit: CostLimit | None = None
+    message_source: str = CONTROL  # as for an event
+    protection: ProtectionState = field(default_factory=ProtectionState)
+
+    def pass_on_seed(self, spec: JobSpec, origin: Origin | None) -> str | None:
+        """Return ``first_job_id`` for a retry of this job. One that starts over gets new seeds."""
+        resumes = origin is not None or spec.restart.resume is not None
+        return (self.first_job_id or self.id) if resumes else None
+
+    @property
+    def stop_cause(self) -> StopCause | None:
+        return self.stop.cause if self.stop else None
+
+    def with_stop(self, stop: Stop) -> Job:
+        """Return the job with this stop, unless it stops for a weightier cause already."""
+        return replace(self, stop=stop) if stop.outranks(self.stop) else self
+
+    @property
+    def preemptible(self) -> bool:
+        """Whether others may preempt it. With "auto", it must first show that it can resume."""
+        if self.spec.preemptible == "auto":
+            return self.turn.can_resume is True and self.spec.restart.enabled
+        return self.spec.preemptible
+
+    @property
+    def stored_step(self) -> int | None:
+        """Step of the checkpoint from which the next attempt would continue; None: it has none."""
+        if self.checkpoint_step is None and self.origin is not None:
+            return self.origin.step
+        return self.checkpoint_step
+
+
+def is_training(job: Job) -> bool:
+    """Return whether a job is running and reachable, and need not stop."""
+    return job.state is JobState.RUNNING and job.stop is None and job.unreachable_since is None
+
+
+@dataclass(frozen=True)
+class ReportIntake:
+    """What the server remembers of an attempt's reports to validate and complete the next ones."""
+
+    released: tuple[NodePlace, ...] = ()  # its former nodes, which its incidents may still name
+    event_size: int = 0  # characters that its events take
+    problems: tuple[str, ...] = ()  # each has had its event
+    # Recovered, but the verification of their resume has not ended.
+    awaiting_verdict: tuple[Incident, ...] = ()
+    # Failed generations whose incidents only continue the outage of an earlier attempt.
+    continued: tuple[int, ...] = ()
+    all_ranks_ended: bool = False  # see ``GroupReport``
+
+
+@dataclass(frozen=True, slots=True)
+class Attempt:
+    """One placement of a job. ``ranks`` is the newest report of each rank."""
+
+    job_id: str
+    number: int
+    state: AttemptState
+    nodes: tuple[NodePlace, ...]  # all that it holds now, including spares
+    cpus_per_node: float
+    gpus_per_node: int
+    memory_gb: float
+    created_at: float
+    first_generation: int = 0
+    generation: int = -1
+    report_version: int = 0  # newest coordinator report that was saved
+    events_seen: int = 0  # number of the newest saved event
+    checkpoints_seen: float | None = None  # commit time of the newest saved checkpoint
+    checks_seen: float | None = None  # time of the newest saved checkpoint check
+    prior_best_step: int | None = None  # the job's best step when this attempt was made
+    ranks: tuple[RankReport, ...] = ()
+    outcome: Outcome | None = None
+    reason: str = ""
+    message: str = ""
+    started_at: float | None = None
+    ended_at: float | None = None
+    nodes_added: int = 0  # after its start, as replacements, spares and reserves
+    reserves: tuple[NodePlace, ...] = ()  # free nodes with its agent; it does not hold them
+    meter: AttemptMeter | None = None
+    intake: ReportIntake = ReportIntake()
+
+    @property
+    def have_all_ranks_succeeded(self) -> bool:
+        """Whether every training rank has exited with code 0.
+
+        The last checkpoint and the outcome follow.
+        """
+        return {rank.exit_code for rank in self.ranks if not rank.serves} == {0}
+
+
+@dataclass(frozen=True)
+class TrackedCheckpoint(CheckpointRecord):
+    """A committed checkpoint, with the result of its last verification."""
+
+    verified_at: float | None = None
+    problem: str | None = None  # why it is damaged; None: intact
+    pinned_at: float | None = None  # retention keeps pinned checkpoints
+
+
+@dataclass(frozen=True)
+class JobEvent:
+    """One line of a job's history.
+
+    ``source`` and ``source_seq``, such as ("attempt-2", n), identify it, so that none is stored
+    twice.
+    """
+
+    job_id: str
+    at: float
+    reason: str
+    message: str
+    source: str = CONTROL
+    source_seq: int | None = None
+    attempt: int | None = None
+    generation: int | None = None
+    rank: int | None = None
+    id: int | None = None  # assigned by the store, increasing
+
+
+def attempt_source(number: int) -> str:
+    """Return the source of a text that an attempt reported, wholly or in part."""
+    return f"attempt-{number}"
+
+
+class GroupPresence(StrEnum):
+    """Whether a group exists in Ray and answers."""
+
+    ABSENT = "ABSENT"  # Ray answered that it has neither the coordinator nor the placement group
+    PRESENT = "PRESENT"  # its coordinator answered with a report
+    SILENT = "SILENT"  # the group exists, but its coordinator did not answer in time
+    UNKNOWN = "UNKNOWN"  # Ray itself did not answer, which says nothing about the group
+
+
+@dataclass(frozen=True)
+class GroupView:
+    """One observation of a group.
+
+    ``report``: set if PRESENT; ``problem``: why Ray does not answer, or the report is refused.
+
+    ``absence``: set if ABSENT, or if UNKNOWN and the group's cluster has certainly ended.
+    ``in_state_s``: how long this server has observed the attempt in its current state, not counting
+    times when Ray did not answer. Progress of the final save sets it back.
+    """
+
+    presence: GroupPresence
+    report: GroupReport | None = None
+    problem: str | None = None
+    absence: GroupAbsence | None = None
+    in_state_s: float = 0.0
+    invalid: str | None = None  # why its report, or a part of it, was left out
+
+
+@dataclass(frozen=True)
+class ClusterView:
+    """Everything that a plan is based on."""
+
+    jobs: tuple[Job, ...]  # those that are not final, or whose attempt has not ENDED
+    attempts: dict[str, Attempt]  # newest attempt by job id
+    groups: dict[tuple[str, int], GroupView]  # by (job id, attempt number)
+    nodes: tuple[Node, ...] | None  # None: Ray did not answer
+    # Groups whose removal had finished before this observation.
+    removed_groups: frozenset[tuple[str, int]] = frozenset()
+    # Why the last removal of a group failed.
+    removal_problems: dict[tuple[str, int], str] = field(default_factory=dict)
+    # Waiting job -> why its secrets cannot be decrypted, with the remedy.
+    secret_problems: dict[str, str] = field(default_factory=dict)
+    # Groups that exist although their attempt has ENDED or is unknown.
+    orphaned_groups: frozenset[tuple[str, int]] = frozenset()
+    # Ids of nodes whose health check new jobs wait for.
+    nodes_in_check: frozenset[str] = frozenset()
+    # Ids of nodes that do not share the server's storage.
+    nodes_without_storage: frozenset[str] = frozenset()
+    # Id of a node that KeepStep drains -> its fault.
+    fault_by_node: dict[str, NodeFault] = field(default_factory=dict)
+    idle_gpus: dict[str, IdleGpus] = field(default_factory=dict)  # by job id
+    scheduler_config: SchedulerConfig = field(default_factory=SchedulerConfig)
+    awaited_jobs: dict[str, AwaitedJob] = field(default_factory=dict)  # that ``jobs`` await

@@ -1,0 +1,1 @@
+"""PURE: every decision about a job. Start with ``plan``."""

@@ -1,0 +1,113 @@
+"""PURE: how much work a job would lose if a rank or a node failed now.
+
+A job resumes from a snapshot in its nodes' memory, from a peer's copy of that snapshot, or from a
+checkpoint in storage, whose step is ``job.stored_step``. ``job.protection.report`` says whether the
+script has snapshots, only its own checkpoints, or nothing.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+
+from keepstep.common.formatting.failure_cost import describe_lost_work, format_steps
+from keepstep.common.formatting.units import format_percent
+from keepstep.protocol.protection import ProtectionLevel
+from keepstep.protocol.report import Source
+from orchestrator.jobs.model.entities import Job, is_training
+
+
+@dataclass(frozen=True)
+class WorkAtRisk:
+    """What a failure would cost a job now.
+
+    ``steps``: finished steps that it would repeat. ``seconds``: about how long they took.
+    ``source``: where its state would come from.
+    """
+
+    steps: int
+    seconds: float | None
+    source: Source
+    shares_machine: bool = False  # see ``SnapshotLag``
+
+
+def estimate_work_at_risk(job: Job) -> tuple[WorkAtRisk, WorkAtRisk] | None:
+    """Return what the job would lose if a rank failed now, and what if a node did.
+
+    None unless the job trains, and KeepStep knows from where it would resume.
+    """
+    report = job.protection.report
+    if report is not None and report.level is not ProtectionLevel.SNAPSHOTS:
+        if report.level is not ProtectionLevel.NONE:  # the script saves its own checkpoints
+            return None
+        everything = _estimate_loss_from_start(job)
+        return (everything, everything) if everything else None
+    # ``lag`` has the steps by which the snapshots trail the training. A ``counted_step`` means that
+    # the script reports no steps, and KeepStep only counts its optimizer's updates.
+    lag = job.pace.behind
+    if not is_training(job) or not job.step or job.pace.counted_step is not None or lag is None:
+        return None
+    speed = job.pace.steps_per_second
+    steps_since_checkpoint = max(0, job.step - (job.stored_step or 0))
+
+    def estimate_loss(steps: int | None, source: Source) -> WorkAtRisk:
+        """Fall back to storage if ``source`` has no state (None), or an older one."""
+        if steps is None or (job.stored_step and steps > steps_since_checkpoint):
+            steps = steps_since_checkpoint
+            source = Source.STORAGE if job.stored_step else Source.NONE
+        return WorkAtRisk(steps, steps / speed if speed else None, source)
+
+    peer_lag = None if lag.shares_machine else lag.on_peers
+    node_loss = replace(estimate_loss(peer_lag, Source.PEER), shares_machine=lag.shares_machine)
+    # A checkpoint is written from a snapshot, which stays in memory until there is a newer one.
+    memory_lag = lag.in_memory and min(lag.in_memory, steps_since_checkpoint)
+    rank_loss = estimate_loss(memory_lag, Source.MEMORY)
+    return rank_loss, node_loss
+
+
+def describe_cost(job: Job) -> str | None:
+    """Say what the job's protection costs, and a failure. The text has no final period."""
+    report = job.protection.report
+    if report is None:
+        return None
+    if not job.spec.restart.enabled:
+        return "A failure ends the job, because `restart.enabled` is false"
+    if report.level is ProtectionLevel.SNAPSHOTS:
+        return _describe_snapshots(job)
+    if report.level is ProtectionLevel.OWN_CHECKPOINTS:
+        return "A failure repeats the steps since the script's newest checkpoint"
+    loss = _estimate_loss_from_start(job)
+    so_far = f" and repeats {format_steps(loss.steps, loss.seconds)}" if loss else ""
+    text = f"After a failure, the training starts over{so_far}, unless the script resumes by itself"
+    return (
+        f"{text}. A restart may overwrite the script's results. "
+        "To forbid restarts, set `restart.enabled: false`"
+    )
+
+
+def _describe_snapshots(job: Job) -> str:
+    losses = estimate_work_at_risk(job)
+    if losses is None:
+        return (
+            "A failure repeats only the steps since the newest snapshot, "
+            "or since the newest checkpoint if the snapshots are lost"
+        )
+    rank_loss, node_loss = (
+        describe_lost_work(loss.steps, loss.seconds, loss.source, loss.shares_machine)
+        for loss in losses
+    )
+    text = f"If a rank fails now, the job {rank_loss}. If a node fails, it {node_loss}"
+    if not job.pace.saving_share:
+        return text
+    share = format_percent(max(job.pace.saving_share, 0.0001), decimals=2)
+    return f"Saving takes about {share} of the time. {text}"
+
+
+def _estimate_loss_from_start(job: Job) -> WorkAtRisk | None:
+    """Return what a job without any saved state would repeat: all its steps. None if unknown."""
+    # A script may run several trainings. If its newest one runs without KeepStep ("has stepped
+    # down"), any steps that the job has reported (``best_step``) belong to an earlier training.
+    is_of_earlier_stage = job.protection.has_stepped_down and job.best_step is not None
+    if not is_training(job) or not job.step or is_of_earlier_stage:
+        return None
+    speed = job.pace.steps_per_second
+    return WorkAtRisk(job.step, job.step / speed if speed else None, Source.NONE)

@@ -1,0 +1,259 @@
+"""Records lost attempts, and decides when a job gets its next one. PURE.
+
+Invariant: a lost attempt ends no job, except for a trial. A job that makes no progress waits
+without nodes, longer each time.
+
+An incident is the record of one failure and its recovery. It stays in ``job.open_incidents`` until
+the job trains again. ``job.failures`` are charged to the restart budgets, and ``job.stalled``
+counts the attempts lost in a row without progress. A trial is a short run for a study.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from datetime import UTC, datetime
+
+from keepstep.protocol.reasons import EventReason, Reason
+from keepstep.protocol.report import Source
+from orchestrator.jobs.model.actions import RemoveGroup
+from orchestrator.jobs.model.entities import Attempt, Job
+from orchestrator.jobs.model.states import AttemptState, JobState
+from orchestrator.jobs.rules.insights.failure_advice import REPEATED_FAILURE_REASONS
+from orchestrator.jobs.rules.lifecycle.decision import JobDecision
+from orchestrator.jobs.rules.lifecycle.reports import merge_open_incidents
+from orchestrator.jobs.rules.lifecycle.unsaved_work import unsaved_remark, unsaved_steps
+from orchestrator.jobs.rules.lifecycle.verification import mark_unverified
+from orchestrator.nodes.rules.suspects import LAUNCH_CAUSES
+from workers.contract.messages import (
+    Failure,
+    FailureClass,
+    FollowUp,
+    GroupReport,
+    Incident,
+    Outcome,
+)
+from workers.policy.diagnosis.incidents import with_lost_steps
+from workers.policy.recovery.budget import BUDGET_BY_CLASS, count_spent, trim_failures
+
+# The coordinator ends these attempts itself.
+REQUEUED = (Reason.PREEMPTED, Reason.TOO_FEW_NODES)
+# Such ends do not count as lack of progress.
+ON_PURPOSE = (Reason.TAKEN_DOWN, Reason.SUSPEND_REQUESTED, *REQUEUED)
+MIN_RELAUNCHES = 3  # without a pause, because other nodes may work
+FIRST_PAUSE_S = 5.0
+LONGEST_PAUSE_S = 900.0
+
+
+def lose_attempt(
+    decision: JobDecision, reason: Reason, message: str, at: float, *, reported: bool = False
+) -> None:
+    """End an attempt whose failure another placement may fix.
+
+    Record the incident and charge the restart budget, then remove the group. ``reported``: the
+    coordinator has reported the incident, so it is recorded and charged already.
+    """
+    # A storage outage is one incident and costs no budget, however many attempts it ends.
+    is_storage = reason is Reason.STORAGE_UNAVAILABLE
+    continues_outage = is_storage and decision.job.open_incidents
+    if not reported and not continues_outage:
+        incident = _build_incident(decision, reason, message, at)
+        decision.record(incidents=(incident,))
+        failure = Failure(
+            at=at,
+            kind=incident.kind,
+            cause=incident.cause,
+            signature=incident.cause,
+            step=decision.job.best_step,
+        )
+        if not is_storage:
+            decision.update_job(
+                failures=trim_failures((*decision.job.failures, failure), decision.job.spec.restart)
+            )
+        decision.update_job(
+            open_incidents=merge_open_incidents(decision.job.open_incidents, (incident,))
+        )
+    decision.set_attempt_state(
+        AttemptState.REMOVING,
+        outcome=Outcome.LOST,
+        reason=str(reason),
+        message=message,
+        ended_at=at,
+    )
+    job = decision.job
+    decision.update_job(stalled=0 if has_made_progress(job, decision.attempt) else job.stalled + 1)
+    if job.stop is None:  # otherwise it will not recover, and keeps its state
+        decision.set_job_state(JobState.RECOVERING, Reason.GROUP_LOST, message)
+    decision.add_action(RemoveGroup(decision.job.id, decision.attempt.number))
+
+
+def refund_failed_start(decision: JobDecision, without_storage: frozenset[str]) -> None:
+    """Take back the charge for a failed start, if a node has turned out to lack the storage.
+
+    The failure was then not the job's fault. ``without_storage``: the ids of the nodes that do not
+    share the server's storage.
+    """
+    if any(place.node_id in without_storage for place in decision.attempt.nodes):
+        # Drop only the launch failures of this attempt.
+        charged_failures = tuple(
+            failure
+            for failure in decision.job.failures
+            if failure.cause not in LAUNCH_CAUSES or failure.at < decision.attempt.created_at
+        )
+        if len(charged_failures) < len(decision.job.failures):
+            decision.update_job(failures=charged_failures, stalled=max(0, decision.job.stalled - 1))
+
+
+def relaunch_delay_s(job: Job, attempt: Attempt, now: float) -> float:
+    """Return the seconds between a lost attempt and the next one.
+
+    The pause doubles with each attempt in a row that made no progress. The first
+    ``MIN_RELAUNCHES`` need none, unless the budget is spent or the ranks have kept failing.
+    """
+    used, limit = count_budget_use(job, now)[FailureClass.INFRASTRUCTURE]
+    has_tried_often = used > limit or attempt.reason in REPEATED_FAILURE_REASONS
+    doublings = job.stalled if has_tried_often else job.stalled - MIN_RELAUNCHES - 1
+    if doublings < 0:
+        return 0.0
+    pause_s = FIRST_PAUSE_S * 2.0 ** min(doublings, 20)  # a huge exponent would overflow
+    return min(pause_s, LONGEST_PAUSE_S)
+
+
+def relaunch_job(decision: JobDecision) -> None:
+    """Put a job back into the queue after a lost attempt, at once or after a pause."""
+    job = decision.job
+    attempt = decision.attempt
+    pause_s = relaunch_delay_s(job, attempt, decision.now)
+    cause = f"attempt {attempt.number}: {attempt.message}"
+    if not pause_s:
+        decision.set_job_state(
+            JobState.PENDING, Reason.GROUP_LOST, f"waiting to be placed again; {cause}"
+        )
+    elif job.spec.trial is not None:
+        text = (
+            f"{attempt.message}; a trial does not wait for a repair{unsaved_remark(job, attempt)}"
+        )
+        decision.set_job_state(JobState.FAILED, Reason.NO_PROGRESS, text, ended_at=attempt.ended_at)
+    else:
+        retry_at = decision.now + pause_s
+        when = f"{datetime.fromtimestamp(retry_at, UTC):%b %-d at %H:%M:%S} UTC"
+        text = (
+            f"waiting without nodes for a fault to end; {cause}. The next try is on {when}. "
+            f"To try now, run `keepstep resume {job.id}`"
+        )
+        decision.set_job_state(
+            JobState.PENDING, Reason.GROUP_LOST, text, turn=replace(job.turn, retry_at=retry_at)
+        )
+        decision.decide_again_at(retry_at)
+
+
+def await_retry(decision: JobDecision) -> None:
+    """End the pause after a lost attempt when it is over, or if a clock has jumped back."""
+    retry_at = decision.job.turn.retry_at
+    if retry_at is None:
+        return
+    # No pause is that long, so a longer time means that a clock has jumped.
+    if 0 < retry_at - decision.now < 2 * LONGEST_PAUSE_S:
+        decision.decide_again_at(retry_at)
+    else:
+        decision.update_job(turn=replace(decision.job.turn, retry_at=None))
+        # The job is back in the queue, so let the next pass schedule it at once.
+        decision.decide_again_at(decision.now)
+
+
+def count_budget_use(job: Job, now: float) -> dict[FailureClass, tuple[int, int]]:
+    """Return (used, limit) of each restart budget."""
+    restart = job.spec.restart
+    # Progress refills a budget, so we need the job's step. ``counted_step`` is the number of
+    # optimizer updates, for a script that reports no steps.
+    step = job.pace.counted_step or job.best_step
+    recent = [failure for failure in job.failures if failure.at > now - restart.window_s]
+    # Several classes of failures can share one budget. The payer is the class that owns it.
+    payers = dict.fromkeys(price.paid_by for price in BUDGET_BY_CLASS.values())
+    return {
+        payer: (count_spent(recent, payer, restart, step), BUDGET_BY_CLASS[payer].budget(restart))
+        for payer in payers
+    }
+
+
+def has_made_progress(job: Job, attempt: Attempt) -> bool:
+    """Return whether the attempt finished a new step.
+
+    If the script reports no steps, having run counts, unless it kept failing.
+    """
+    if job.best_step is None:
+        return attempt.started_at is not None and attempt.reason not in REPEATED_FAILURE_REASONS
+    return attempt.prior_best_step is None or job.best_step > attempt.prior_best_step
+
+
+def _build_incident(decision: JobDecision, reason: Reason, message: str, at: float) -> Incident:
+    """Return the incident for a loss of the whole attempt that no coordinator has reported."""
+    # Incidents are stored by attempt, generation and number. The new one must not overwrite an open
+    # one, so it gets a later generation.
+    next_generations = [
+        incident.generation + 1
+        for incident in decision.job.open_incidents
+        if incident.attempt == decision.attempt.number
+    ]
+    return Incident(
+        job_id=decision.job.id,
+        attempt=decision.attempt.number,
+        generation=max(
+            [decision.attempt.generation, decision.attempt.first_generation, *next_generations]
+        ),
+        at=at,
+        cause=reason.name.lower(),
+        kind=FailureClass.INFRASTRUCTURE,
+        evidence=message,
+        action=FollowUp.RELAUNCH,
+        last_step=_find_last_step(decision),
+        # No agent saw the ranks end, so they may have got further.
+        at_least=True,
+    )
+
+
+def _find_last_step(decision: JobDecision) -> int | None:
+    """Return the step at which the lost ranks stood.
+
+    That is the job's best step, unless they were still repeating earlier steps.
+    """
+    job = decision.job
+    is_repeating = bool(job.open_incidents) or not has_made_progress(job, decision.attempt)
+    if is_repeating and job.best_step is not None and job.step is not None:
+        return job.step
+    return job.best_step
+
+
+def record_loss_while_leaving(decision: JobDecision, report: GroupReport | None) -> None:
+    """Record an incident if a lost node cost steps while the attempt ended on purpose.
+
+    An attempt ends on purpose for a suspend or a preemption, and first saves its state. Without a
+    ``report``, the whole group was lost. The incident costs no budget. It is closed at once,
+    without a recovery time, because the job was not to train on.
+    """
+    # Only lost nodes that trained count. ``lineup`` has the indexes of the training nodes.
+    lost_indexes: frozenset[int] = frozenset()
+    if report and report.nodes:
+        lost_indexes = report.nodes.gone & report.nodes.lineup
+    has_lost_nodes = report is None or bool(lost_indexes)
+    if not has_lost_nodes or not unsaved_steps(decision.job, decision.attempt):
+        return
+    if decision.job.open_incidents:  # that incident will count the lost steps
+        return
+    places = decision.attempt.nodes
+    names = ", ".join(place.label for place in places if place.index in lost_indexes)
+    reason = Reason.NODE_LOST if lost_indexes else Reason.GROUP_LOST
+    what = f"node {names}" if lost_indexes else "the group"
+    text = f"{what} was lost while the job saved its state to leave its nodes"
+    incident = _build_incident(decision, reason, text, decision.now)
+    # Count the steps since the newest checkpoint as lost. Without a report, leave that open,
+    # because the next attempt may find an unreported checkpoint.
+    if report is not None:
+        source = Source.STORAGE if decision.job.stored_step else Source.NONE
+        incident = with_lost_steps(incident, decision.job.stored_step or 0, source)
+    # If no agent is left that saw the ranks end, the figures are only lower bounds.
+    are_all_lost = not lost_indexes or len(lost_indexes) == len(places)
+    incident = replace(incident, recovered_at=decision.now, at_least=are_all_lost)
+    incident = mark_unverified(incident, "The job's events have the verification of its next start")
+    decision.record(incidents=(incident,))
+    decision.add_event(EventReason.FAILURE, incident.message)
+    decision.update_job(turn=replace(decision.job.turn, loss_while_leaving=incident))

@@ -1,0 +1,1 @@
+"""PURE: completes and checks a new job: its defaults, its framework and its script."""

@@ -1,0 +1,118 @@
+"""Updates a database that was restored from a backup with what storage knows about its jobs."""
+
+from __future__ import annotations
+
+import time
+from dataclasses import dataclass, field, replace
+
+from keepstep.protocol.reasons import Reason
+from keepstep.snapshot.formats.checkpoint_format import PINNED
+from orchestrator.errors import Unavailable
+from orchestrator.jobs.model.entities import Attempt, Job, JobEvent
+from orchestrator.jobs.model.stops import AWAITING_RESUME, Stop, StopCause
+from orchestrator.jobs.rules.lifecycle.backup_recovery import catch_up_job
+from orchestrator.jobs.rules.lifecycle.group_spec import build_storage_layout, storage_url
+from orchestrator.jobs.rules.lifecycle.stopping import begin_takedown
+from orchestrator.jobs.service.checkpoint_inventory import InventoryUpdater
+from orchestrator.jobs.store.sql_store import SqlStore
+from orchestrator.storage.checkpoints import StoredCheckpoints
+from workers.storage.folders import open_folder
+from workers.storage.outcome import read_outcome
+from workers.storage.owner import read_owner
+
+JOBS_PER_PAGE = 500
+NO_FOLDER = (
+    "`keepstep db restore` suspended the job, because its folder is gone. "
+    "Was it deleted after the backup?"
+)
+
+
+@dataclass
+class BackupReconciliation:
+    """The result of updating a restored database from storage, as job ids.
+
+    ``continuing``: the next server runs them. ``missing``: their folders are gone. ``unknown``:
+    they have a folder in the server's storage, but are not in the backup. ``unreadable``: why their
+    checkpoints and pins could not be updated.
+    """
+
+    continuing: list[str] = field(default_factory=list)
+    missing: list[str] = field(default_factory=list)
+    unknown: list[str] = field(default_factory=list)
+    unreadable: dict[str, str] = field(default_factory=dict)
+
+
+def update_from_storage(store: SqlStore, storage: str, fence: int) -> BackupReconciliation:
+    """Update the attempts, checkpoints and pins of all jobs, and return what we have found.
+
+    Jobs may have gone on after the backup, and their folders show how far. No server may use
+    ``store``. ``fence``: the number of its lease. Raises the errors of storage.
+    """
+    layout = build_storage_layout(storage)
+    result = BackupReconciliation()
+    inventory = InventoryUpdater(
+        store, StoredCheckpoints(), lambda job: storage_url(job.id, job.spec, layout)
+    )
+    unknown_ids = set(open_folder(layout.jobs).folders())
+    _, attempts = store.open_jobs()
+    for job in _list_all_jobs(store):
+        unknown_ids.discard(job.id)
+        url = storage_url(job.id, job.spec, layout)
+        # A job that has never started has no folder to lose.
+        is_missing = job.started_at is not None and not open_folder(url).exists()
+        if not job.state.final:
+            job = _account_for_attempts(store, job, attempts.get(job.id), url, fence)
+            should_run = job.stop_cause not in (StopCause.CANCEL, *AWAITING_RESUME)
+            # A job that has lost its folder must not silently train from zero again.
+            if is_missing and should_run:
+                store.save_intent(
+                    job.with_stop(Stop(StopCause.SUSPEND)),
+                    JobEvent(job.id, time.time(), Reason.SUSPEND_REQUESTED, NO_FOLDER),
+                )
+            elif should_run and read_outcome(url, job.id) is None:
+                # It has not left a final outcome in its folder, so the next server runs it.
+                result.continuing.append(job.id)
+        if is_missing:
+            result.missing.append(job.id)
+            continue
+        try:
+            # List the checkpoints that storage has now. A file in each one says whether it is
+            # pinned.
+            inventory.refresh(job)
+            for checkpoint in store.checkpoint_urls(job.id):
+                is_pinned = open_folder(checkpoint).size(PINNED) is not None
+                store.save_pin(job.id, checkpoint, time.time() if is_pinned else None)
+        except (Unavailable, OSError) as error:
+            # A job can cause this, and must not prevent the restore of all others.
+            result.unreadable[job.id] = str(error)
+    return replace(result, unknown=sorted(unknown_ids))
+
+
+def _list_all_jobs(store: SqlStore) -> list[Job]:
+    jobs, after = store.jobs(None, {}, JOBS_PER_PAGE, None)
+    while after is not None:
+        more, after = store.jobs(None, {}, JOBS_PER_PAGE, after)
+        jobs += more
+    return jobs
+
+
+def _account_for_attempts(
+    store: SqlStore, job: Job, attempt: Attempt | None, url: str, fence: int
+) -> Job:
+    """Advance a job past the attempts that ran after the backup, and return it.
+
+    ``attempt`` is the job's open attempt in the backup, if any. The owner record, a file in the
+    job's folder at ``url``, names the newest attempt that has really run. If the backup's attempt
+    is still the newest and looks live, we mark it as stopped on purpose, as `keepstep down` does.
+    Then its end costs no restart budget.
+    """
+    owner = read_owner(url)
+    if owner and owner.job_id == job.id:
+        # One step ends the backup's attempt, and another adds the newest one as lost.
+        while update := catch_up_job(job, attempt, owner.attempt, owner.generation, time.time()):
+            job = store.save_update(update, fence)
+            attempt = update.attempt
+    if attempt is None:
+        return job
+    takedown = begin_takedown(job, attempt, time.time())
+    return job if takedown is None else store.save_update(takedown, fence)

@@ -1,0 +1,139 @@
+"""Deletes ended jobs, for users and for retention."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from keepstep.protocol.reasons import EventReason, Reason
+from orchestrator.accounts.model.permissions import AuditRecord
+from orchestrator.accounts.principal import SERVER, ScopedService
+from orchestrator.clock import WallClock
+from orchestrator.errors import RefusedError, Unavailable
+from orchestrator.event_log import log_events
+from orchestrator.jobs.model.entities import Job, JobEvent
+from orchestrator.jobs.model.states import AttemptState
+from orchestrator.jobs.rules.lifecycle.allowed_requests import JobVerb
+from orchestrator.jobs.service.references import DataReferences
+from orchestrator.jobs.service.service import JobService, format_labels, require_verb_allowed
+from orchestrator.jobs.spec.job_spec import JOB_ID
+from orchestrator.jobs.store.queries import JobQueries
+from orchestrator.jobs.store.sql_store import SqlStore
+from orchestrator.storage.checkpoints import StoredCheckpoints
+
+
+class DeletionService(ScopedService):
+    """Removes a job from storage and the database, unless something still needs it.
+
+    ``folder_of`` returns the URL of a job's folder.
+    """
+
+    def __init__(
+        self,
+        jobs: JobService,
+        references: DataReferences,
+        store: SqlStore,
+        clock: WallClock,
+        stored: StoredCheckpoints,
+        folder_of: Callable[[Job], str],
+    ) -> None:
+        self._jobs = jobs
+        self._references = references
+        self._store = store
+        self._clock = clock
+        self._stored = stored
+        self._folder_of = folder_of
+
+    @property
+    def _queries(self) -> JobQueries:
+        return self._store.queries(self.principal)
+
+    def delete(self, job_id: str, why: str = "a user deleted the job") -> None:
+        """Delete an ended job with its checkpoints, logs and history.
+
+        If this fails midway, ``RetentionLoop`` finishes it.
+
+        ``why`` goes to the server's log, and to the audit log if the server itself deletes the job.
+
+        Raises NotFoundError, RefusedError ``id_needed``, ``job_not_final``, ``job_not_removed``,
+        ``checkpoint_pinned``, ``checkpoint_in_use``, ``input_in_use``.
+        """
+        if not JOB_ID.fullmatch(job_id):
+            raise RefusedError(
+                "id_needed",
+                f"{job_id!r} is not a job id; deletion is final, so it needs the id; "
+                "run `keepstep ls` to see it",
+            )
+        job = self._jobs.job(job_id)
+        require_verb_allowed(JobVerb.DELETE, job)
+        newest = self._queries.attempt(job.id, job.attempt)
+        if newest is not None and newest.state is not AttemptState.ENDED:
+            text = (
+                f"KeepStep is still cleaning up after attempt {newest.number} of job {job.id}; "
+                "try again in a moment"
+            )
+            raise RefusedError("job_not_removed", text)
+        # This refuses if other jobs need the data. Otherwise it marks the job, so that no new job
+        # can rely on it, and an interrupted deletion is finished later.
+        self._references.begin_job_deletion(job.id, self._clock.now())
+        self._remove_folder(job)
+        self._store.delete_job(job.id)
+        self._record_deletion(job, why)
+
+    def delete_labeled(self, labels: dict[str, str], project: str) -> list[str]:
+        """Delete all jobs with these labels, newest first, and return their ids.
+
+        If one is active, delete none. Stop at the first job that must stay. Raises like ``delete``
+        and ``JobService.find_labeled_project``.
+        """
+        project = self._jobs.find_labeled_project(labels, project)
+        first_jobs, _ = self._queries.jobs(
+            None, labels, 1, None, active_first=True, project=project
+        )
+        for job in first_jobs:
+            require_verb_allowed(JobVerb.DELETE, job)
+        deleted_ids = []
+        try:
+            # Always ask for the first page, because the jobs of the previous one are gone.
+            while page := self._queries.jobs(None, labels, 100, None, project=project)[0]:
+                for job in page:
+                    self.delete(job.id)
+                    deleted_ids.append(job.id)
+        finally:  # each deletion has made its job the subject of the audit entry
+            detail = f"deleted {len(deleted_ids)} jobs"
+            self.principal.audit(target=format_labels(labels), detail=detail)
+        return deleted_ids
+
+    def _remove_folder(self, job: Job) -> None:
+        """Remove a job's folder. If storage fails, tell the user in an event and raise."""
+        try:
+            self._stored.remove_folder(self._folder_of(job))
+        except Unavailable as error:
+            text = f"its folder cannot be removed: {error}; KeepStep tries again every 10 minutes"
+            if job.deleting_at is None:  # only at the first try, not at each retry
+                self._jobs.add_event(
+                    job, JobEvent(job.id, self._clock.now(), str(Reason.NOT_REMOVED), text)
+                )
+            raise Unavailable(f"job {job.id} is not deleted yet: {text}") from error
+
+    def _record_deletion(self, job: Job, why: str) -> None:
+        """Write a finished deletion to the audit log and the server's log."""
+        self.principal.audit(detail=f"its name was {job.name!r}")
+        if self.principal == SERVER:  # no request is under way that would write the record
+            self._store.audit.add(
+                AuditRecord(
+                    self._clock.now(),
+                    SERVER.user,
+                    str(EventReason.DELETED),
+                    job.id,
+                    job.project,
+                    detail=why,
+                )
+            )
+        log_events(
+            JobEvent(
+                job.id,
+                self._clock.now(),
+                str(EventReason.DELETED),
+                f"{why}; its checkpoints, logs and history are gone",
+            )
+        )

@@ -1,0 +1,116 @@
+"""Job secrets.
+
+They are stored encrypted, and decrypted only for their group. A group never starts without all its
+job's secrets.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+
+from keepstep.common.validation.secret_masking import MIN_BYTES
+from orchestrator.database.vault import FernetVault
+from orchestrator.errors import Locked, Unavailable
+from orchestrator.jobs.model.entities import Job
+from orchestrator.jobs.store.sql_store import SqlStore
+from workers.contract.secrets import Secrets
+
+REMEDY = (
+    "restart the server with its original key (KEEPSTEP_SECRETS_KEY or secrets.key), "
+    "or cancel the job and submit it again"
+)
+
+
+def masking_warnings(values: Mapping[str, str]) -> list[str]:
+    """Return a warning if some of these secrets are too short to be masked."""
+    short_names = ", ".join(
+        sorted(name for name, value in values.items() if len(value.encode()) < MIN_BYTES)
+    )
+    if not short_names:
+        return []
+    warning = (
+        f"secrets: logs and messages can show {short_names}, "
+        f"because masking needs {MIN_BYTES} bytes; use longer values"
+    )
+    return [warning]
+
+
+class JobSecrets:
+    """Encrypts, decrypts and merges the secrets of jobs."""
+
+    def __init__(self, store: SqlStore, vault: FernetVault) -> None:
+        self._store = store
+        self._vault = vault
+        # (waiting job, revision): why its secrets cannot be decrypted. A server's keys never
+        # change.
+        self._problems: dict[tuple[str, int], str | None] = {}
+
+    def seal(self, values: Mapping[str, str]) -> str | None:
+        """Encrypt secrets.
+
+        None if there are none. Raises Unavailable if the server has no usable key.
+        """
+        try:
+            return self._vault.seal(values) if values else None
+        except Locked as error:
+            raise Unavailable(f"secrets cannot be encrypted: {error}") from error
+
+    def decrypt_for_job(self, job_id: str, names: Iterable[str]) -> Secrets:
+        """Return the job's secrets.
+
+        Raises Locked if one of ``names`` is missing or cannot be decrypted.
+        """
+        wanted = set(names)
+        if not wanted:
+            return Secrets()
+        sealed = self._store.sealed(job_id)
+        values = {} if sealed is None else self._vault.open(sealed)
+        missing = sorted(wanted - values.keys())
+        if missing:
+            raise Locked(f"the database does not have {', '.join(missing)}")
+        return Secrets(values)
+
+    def merge(self, parent: Job, names: Iterable[str], new: Mapping[str, str]) -> str | None:
+        """Return the encrypted secrets of a changed or retried job, or None if it has none.
+
+        ``names`` are all the secrets that it needs. Those that ``new`` lacks keep their values from
+        ``parent``, which is the job before the change. Raises Locked, Unavailable.
+        """
+        # Nothing changes, so reuse the encrypted text without decrypting it.
+        if not new and set(names) == set(parent.spec.secrets):
+            return self._store.sealed(parent.id)
+        kept = [name for name in names if name not in new]
+        old = self.decrypt_for_job(parent.id, kept).values
+        return self.seal({name: old[name] for name in kept} | dict(new))
+
+    def has_same_secrets(self, job_id: str, sealed: str | None) -> bool:
+        """Return whether the job has the same secrets as ``sealed``. Raises Locked."""
+        stored = self._store.sealed(job_id)
+        if stored == sealed:
+            return True
+        if stored is None or sealed is None:
+            return False
+        # Encrypting the same values twice gives different texts.
+        return self._vault.open(stored) == self._vault.open(sealed)
+
+    def find_locked_jobs(self, jobs: Iterable[Job]) -> dict[str, str]:
+        """Return the jobs whose secrets cannot be decrypted, each with the reason.
+
+        The server's keys never change, so we try each job only once for each ``revision``, which
+        counts the changes of its spec and secrets.
+        """
+        cached = self._problems  # another thread may replace it
+        waiting = {(job.id, job.turn.revision): job for job in jobs if job.spec.secrets}
+        problems = {
+            key: cached[key] if key in cached else self._explain_lock(job)
+            for key, job in waiting.items()
+        }
+        self._problems = problems
+        return {job_id: problem for (job_id, _), problem in problems.items() if problem is not None}
+
+    def _explain_lock(self, job: Job) -> str | None:
+        try:
+            self.decrypt_for_job(job.id, job.spec.secrets)
+        except Locked as error:
+            return f"its secrets cannot be decrypted: {error}; {REMEDY}"
+        return None

@@ -1,0 +1,221 @@
+"""Validates a new job's spec against its project, code, inputs and storage."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+
+from orchestrator.accounts.model.projects import DEFAULT_PROJECT
+from orchestrator.accounts.principal import ScopedService
+from orchestrator.accounts.service.ownership import OwnershipService
+from orchestrator.clock import WallClock
+from orchestrator.costs.service.costs import CostService
+from orchestrator.errors import RefusedError
+from orchestrator.jobs.model.entities import Job
+from orchestrator.jobs.model.references import DataReference, explain_unknown_job, list_paths
+from orchestrator.jobs.rules.lifecycle.group_spec import StorageLayout, bundle_url
+from orchestrator.jobs.rules.submission.missing_script import explain_missing, find_script
+from orchestrator.jobs.rules.submission.spec_defaults import apply_defaults
+from orchestrator.jobs.service.admission import admit_job
+from orchestrator.jobs.service.checkpoint_inventory import InventoryUpdater
+from orchestrator.jobs.service.inputs import InputChecks
+from orchestrator.jobs.service.known_nodes import KnownNodes
+from orchestrator.jobs.service.references import DataReferences
+from orchestrator.jobs.service.start_from import OriginResolver, find_origin_at_path
+from orchestrator.jobs.spec.errors import FieldError, InvalidSpecError
+from orchestrator.jobs.spec.job_spec import JobSpec
+from orchestrator.jobs.store.queries import JobQueries
+from orchestrator.jobs.store.sql_store import SqlStore
+from orchestrator.storage.checkpoints import StoredCheckpoints
+from workers.contract.messages import Origin
+
+
+class SpecValidator(ScopedService):
+    """Completes a spec, and refuses what cannot run or what the principal may not use.
+
+    ``bundle_exists`` returns whether a bundle (sha256) was uploaded. ``bundle_files``: see
+    ``BundleStore.list_files``. ``closed``: folders that only an admin's jobs may name.
+    """
+
+    def __init__(
+        self,
+        store: SqlStore,
+        clock: WallClock,
+        *,
+        costs: CostService,
+        stored: StoredCheckpoints,
+        inventory: InventoryUpdater,
+        inputs: InputChecks,
+        references: DataReferences,
+        bundle_exists: Callable[[str], bool],
+        layout: StorageLayout,
+        bundle_files: Callable[[str], list[str] | None] = lambda sha256: None,
+        closed: Sequence[str] = (),
+    ) -> None:
+        self._store = store
+        self._clock = clock
+        self._costs = costs
+        self._stored = stored
+        self._inventory = inventory
+        self._inputs = inputs
+        self._references = references
+        self._bundle_exists = bundle_exists
+        self._layout = layout
+        self._bundle_files = bundle_files
+        self._server_folders = closed
+        self._ownership = OwnershipService(store.projects)
+        self._known_nodes = KnownNodes(store, clock)
+
+    @property
+    def _queries(self) -> JobQueries:
+        return self._store.queries(self.principal)
+
+    @property
+    def _origins(self) -> OriginResolver:
+        return OriginResolver(self._queries, self._inventory)
+
+    def with_defaults(self, spec: JobSpec) -> JobSpec:
+        """Return the spec with the values that the server chooses for today's nodes.
+
+        Raises InvalidSpecError.
+        """
+        return apply_defaults(spec, self._known_nodes.all() if spec.resources.gpus_per_node else ())
+
+    def admit(self, spec: JobSpec, *, new_storage: bool = True) -> JobSpec:
+        """Validate a spec, and return it with its defaults and its project filled in.
+
+        References to other jobs, whose outputs it reads or which it awaits, become job ids.
+        ``new_storage``: also check that ``checkpoint.storage`` is usable, and is not inside another
+        job's folder. Raises InvalidSpecError, RefusedError ``storage_unusable``.
+        """
+        if spec.max_cost is not None:
+            self._costs.require_prices()
+        spec = admit_job(
+            self.with_defaults(spec),
+            self._store.projects.all(),
+            self._queries,
+            self._layout,
+            self._server_folders,
+        )
+        if new_storage and spec.checkpoint.storage is not None:
+            problem = self._stored.explain_unusable(spec.checkpoint.storage)
+            if problem:
+                raise RefusedError("storage_unusable", problem, "checkpoint.storage")
+        spec = self._inputs.resolve_inputs(
+            _resolve_awaited_jobs(spec, self._queries), self._queries, self._ownership
+        )
+        if new_storage:
+            self._references.refuse_nested_storage(spec)
+        return spec
+
+    def check_before_storing(self, spec: JobSpec, files: list[str]) -> None:
+        """Validate a job before its bundle is stored.
+
+        ``files``: the names in that bundle. Raises InvalidSpecError, RefusedError.
+        """
+        self.starts_from(self.admit(spec))
+        self.check_script(spec, files)
+
+    def check_script(self, spec: JobSpec, files: list[str] | None = None) -> list[str]:
+        """Check that the job's code contains the script of its command, and return warnings.
+
+        Raises InvalidSpecError where a missing script deserves more than a warning. ``files``: the
+        names in ``spec.bundle``, if that is not stored yet.
+        """
+        script = find_script(spec)
+        if script is None:
+            return []
+        files = self._list_code(spec) if files is None else files
+        missing = None if files is None else explain_missing(spec, script, files)
+        if missing is None:
+            return []
+        if missing.refuses:
+            raise InvalidSpecError(FieldError("command", missing.message))
+        return [missing.message]
+
+    def _list_code(self, spec: JobSpec) -> list[str] | None:
+        """Return the names in the job's bundle; None if the principal cannot know them."""
+        if spec.bundle is None:
+            return []
+        return self._bundle_files(spec.bundle) if self._ownership.may_use(spec.bundle) else None
+
+    def starts_from(self, spec: JobSpec, planning: bool = True) -> Origin | None:
+        """Return the checkpoint that ``start_from`` refers to, or None to start from zero.
+
+        While ``planning``, also return None if it is in code that is not uploaded yet. Raises
+        InvalidSpecError, RefusedError ``bundle_not_found``.
+        """
+        start_from = spec.start_from
+        if start_from is None:
+            return None
+        projects = self._store.projects.all()
+        # Find the job's project, and refuse a path that the user may not name before we read it.
+        admitted = admit_job(spec, projects, self._queries, self._layout, self._server_folders)
+        project = projects[admitted.project or DEFAULT_PROJECT]
+        if start_from.path is None:  # it names a job
+            return self._origins.resolve_start_from(start_from, project.name)
+        if start_from.in_working_dir:
+            if planning and not (spec.bundle and self.has_bundle(spec.bundle)):
+                return None
+            self.check_bundle(spec)
+        return find_origin_at_path(
+            spec, project, spec.bundle and bundle_url(spec.bundle, self._layout), self._stored
+        )
+
+    def resolve_paths(self, job: Job) -> set[DataReference]:
+        """Return a reference to each job or bundle that a new job's paths lead into.
+
+        Saved references keep that data from being deleted. Raises InvalidSpecError if it is gone
+        already.
+        """
+        paths = list(list_paths(job.spec, job.origin))
+        if not paths:
+            return set()
+        references = self._references.resolve_paths(paths)
+        # A path into a job that was deleted since ``admit`` has given no reference, and no error.
+        # So check again that the inputs and the starting checkpoint exist.
+        self._inputs.resolve_inputs(job.spec, self._queries, self._ownership)
+        # ``origin`` is the checkpoint that the job starts from. It has no job id if the spec names
+        # it by a path.
+        starts_from_path = job.origin is not None and not job.origin.job_id
+        if starts_from_path and job.spec.start_from and not job.spec.start_from.in_working_dir:
+            self.starts_from(job.spec)  # raises if that checkpoint is gone
+        return references
+
+    def has_bundle(self, sha256: str) -> bool:
+        """Return whether a bundle is stored, and the principal may use it."""
+        return self._ownership.may_use(sha256) and self._bundle_exists(sha256)
+
+    def check_bundle(self, spec: JobSpec) -> None:
+        """Raise RefusedError ``bundle_not_found`` unless the principal has the job's code."""
+        bundle = spec.bundle
+        if bundle and not self.has_bundle(bundle):
+            text = f"{bundle} was not uploaded; PUT /api/v1/bundles/{bundle} first"
+            raise RefusedError("bundle_not_found", text, "bundle")
+
+
+def _resolve_awaited_jobs(spec: JobSpec, queries: JobQueries) -> JobSpec:
+    """Return the spec with the jobs in ``after`` named by their ids.
+
+    Only existing jobs have ids, which rules out cycles. Raises InvalidSpecError.
+    """
+    after = []
+    for number, dependency in enumerate(spec.after):
+        parent = queries.job(dependency.job, spec.project)
+        if parent is None:
+            raise InvalidSpecError(
+                FieldError(f"after.{number}.job", explain_unknown_job(dependency.job, spec.project))
+            )
+        # The checkpoint for ``start_from`` is chosen now, so it cannot come from a job that we must
+        # still wait for.
+        if (
+            not parent.state.final
+            and spec.start_from
+            and spec.start_from.job in (dependency.job, parent.id, parent.name)
+        ):
+            text = (
+                f"is chosen at submit, but {parent.id} has not ended. "
+                "Let it store an output, and name that in `inputs`"
+            )
+            raise InvalidSpecError(FieldError("start_from", text))
+        after.append(dependency.model_copy(update={"job": parent.id}))
+    return spec.model_copy(update={"after": tuple(after)})

@@ -1,0 +1,1 @@
+"""Jobs in SQL. Start with ``sql_store``, which also holds the stores of the other features."""

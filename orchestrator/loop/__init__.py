@@ -1,1 +1,0 @@
-"""The control loops: observe, decide, save, act. Start with ``reconciler``."""

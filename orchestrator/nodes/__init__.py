@@ -1,0 +1,1 @@
+"""The cluster's nodes: their health, checks, cordons and use."""

@@ -1,0 +1,1 @@
+"""PURE: what KeepStep knows about a node. Start with ``records``."""

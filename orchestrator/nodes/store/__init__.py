@@ -1,0 +1,1 @@
+"""Nodes and the history of their GPUs in SQL."""

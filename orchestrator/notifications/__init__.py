@@ -1,0 +1,1 @@
+"""Tells people what has happened, by webhook, mail or chat."""

@@ -1,0 +1,184 @@
+"""Targets, and the outbox with the notifications that wait for each."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+from pydantic import TypeAdapter
+from pydantic_core import from_json
+from sqlalchemy import Connection, Engine, delete, func, insert, or_, select, update
+
+from orchestrator.accounts.model.permissions import ALL_PROJECTS
+from orchestrator.accounts.model.projects import DEFAULT_PROJECT
+from orchestrator.database.engine import read_transaction, write_transaction
+from orchestrator.database.results import name_columns
+from orchestrator.database.rows import decode_columns, encode_row, escape_for_text_column
+from orchestrator.database.statements import insert_new
+from orchestrator.database.tables import (
+    ATTEMPTS,
+    INCIDENTS,
+    JOBS,
+    OUTBOX,
+    PROJECTS,
+    TARGETS,
+)
+from orchestrator.errors import RefusedError
+from orchestrator.notifications.rules.messages import AFFECTED_S, Notification
+from orchestrator.notifications.rules.receivers import (
+    MAX_TARGETS,
+    SETTING,
+    NotificationReceiver,
+)
+
+MAX_MERGED = 1000  # notifications in one message
+_TARGET = TypeAdapter(NotificationReceiver)
+
+
+def add_notifications(connection: Connection, notifications: Sequence[Notification]) -> None:
+    """Queue notifications for the targets that want them, in the transaction of their cause.
+
+    A notification about a node also goes to the projects whose jobs ran there lately.
+    """
+    if not notifications:
+        return
+    projects_by_node: dict[str | None, set[str]] = {}
+    if any(notification.node for notification in notifications):
+        projects_by_node = _find_projects_by_node(connection, notifications[0].at - AFFECTED_S)
+    # The lock keeps a target from being deleted before its rows are inserted.
+    locked = select(TARGETS).with_for_update(read=True, key_share=True)
+    receivers = _read_receivers(connection, locked)
+    rows = [
+        encode_row(OUTBOX, notification) | {"target_id": receiver.id}
+        for notification in notifications
+        for receiver in receivers
+        if receiver.wants(notification, projects_by_node.get(notification.node, ()))
+    ]
+    if rows:
+        connection.execute(insert(OUTBOX), rows)
+
+
+def _find_projects_by_node(connection: Connection, since: float) -> dict[str | None, set[str]]:
+    """Return by node name the projects whose jobs ran or failed there since a Unix time.
+
+    Only projects that have a target count.
+    """
+    job_conditions = (
+        JOBS.c.project.in_(select(TARGETS.c.project)),
+        or_(JOBS.c.ended_at.is_(None), JOBS.c.ended_at > since),
+    )
+    ran = (
+        select(JOBS.c.project, ATTEMPTS.c.nodes)
+        .join_from(JOBS, ATTEMPTS)
+        .where(func.coalesce(ATTEMPTS.c.ended_at, since) >= since)
+    )
+    # An attempt forgets a node that it has replaced, often before Ray reports the loss.
+    failed = (
+        select(JOBS.c.project, INCIDENTS.c.blamed_node_name)
+        .join_from(JOBS, INCIDENTS)
+        .where(INCIDENTS.c.at >= since)
+    )
+    projects: dict[str | None, set[str]] = {}
+    for project, places in connection.execute(ran.where(*job_conditions).distinct()):
+        for place in from_json(places):
+            projects.setdefault(place.get("name", ""), set()).add(project)
+    for project, name in connection.execute(
+        failed.where(*job_conditions, INCIDENTS.c.blamed_node_name.is_not(None)).distinct()
+    ):
+        projects.setdefault(name, set()).add(project)
+    return projects
+
+
+class SqlOutbox:
+    """Targets, and the notifications that they have not received yet.
+
+    Thread-safe. Raises Unavailable.
+    """
+
+    def __init__(self, engine: Engine) -> None:
+        self._engine = engine
+
+    def receivers(self) -> list[NotificationReceiver]:
+        with read_transaction(self._engine) as connection:
+            return _read_receivers(connection, select(TARGETS).order_by(TARGETS.c.name))
+
+    def waiting(self) -> dict[int | None, int]:
+        """Return by target id how many notifications wait, if any do."""
+        query = select(OUTBOX.c.target_id, func.count()).group_by(OUTBOX.c.target_id)
+        with read_transaction(self._engine) as connection:
+            return dict(connection.execute(query).tuples().all())
+
+    def add_target(self, receiver: NotificationReceiver) -> None:
+        """Save a new target. Raises RefusedError."""
+        with write_transaction(self._engine) as connection:
+            # Lock the project, so that it is not removed meanwhile. Otherwise a later project of
+            # that name would inherit the target. "*" and the default project need no row.
+            lock_project = (
+                select(PROJECTS.c.name).where(PROJECTS.c.name == receiver.project).with_for_update()
+            )
+            if (
+                receiver.project not in (ALL_PROJECTS, DEFAULT_PROJECT)
+                and connection.execute(lock_project).first() is None
+            ):
+                raise RefusedError(
+                    "project_not_found",
+                    f"project {receiver.project} does not exist; see `keepstep project list`",
+                    "project",
+                )
+            # The target that stands for the server's webhook setting does not count.
+            count_targets = select(func.count()).where(TARGETS.c.name != SETTING)
+            if connection.execute(count_targets).scalar_one() >= MAX_TARGETS:
+                raise RefusedError(
+                    "too_many_targets",
+                    f"there are {MAX_TARGETS} targets, which is the limit; remove one first",
+                )
+            if not insert_new(connection, TARGETS, [encode_row(TARGETS, receiver)], ("name",)):
+                raise RefusedError(
+                    "target_exists",
+                    f"there is a target {receiver.name} already; "
+                    "choose another name, or remove it first",
+                )
+
+    def remove_target(self, name: str) -> None:
+        """Remove a target with the notifications that wait for it."""
+        with write_transaction(self._engine) as connection:
+            connection.execute(
+                delete(TARGETS).where(TARGETS.c.name == escape_for_text_column(name))
+            )
+
+    def save_setting_target(self, receiver: NotificationReceiver | None) -> None:
+        """Save the target that stands for the server's setting ``webhook_url``; None removes it."""
+        with write_transaction(self._engine) as connection:
+            if receiver is None:
+                connection.execute(delete(TARGETS).where(TARGETS.c.name == SETTING))
+            # If the target exists, update only these two columns, so that it keeps its id and
+            # health.
+            elif not insert_new(connection, TARGETS, [encode_row(TARGETS, receiver)], ("name",)):
+                connection.execute(
+                    update(TARGETS).where(TARGETS.c.name == SETTING),
+                    encode_row(TARGETS, receiver, ("service", "events")),
+                )
+
+    def pending(self, receiver: NotificationReceiver) -> list[Notification]:
+        """Return the oldest notifications that wait for a target, as many as fit into a message."""
+        columns = (column for column in OUTBOX.columns if column is not OUTBOX.c.target_id)
+        query = select(*columns).where(OUTBOX.c.target_id == receiver.id)
+        with read_transaction(self._engine) as connection:
+            rows = connection.execute(query.order_by(OUTBOX.c.id).limit(MAX_MERGED)).mappings()
+            return [Notification(**row) for row in rows]
+
+    def save_try(self, receiver: NotificationReceiver, finished: Sequence[Notification]) -> None:
+        """Save a target's health, and remove the notifications that need no further try."""
+        with write_transaction(self._engine) as connection:
+            connection.execute(
+                update(TARGETS).where(TARGETS.c.id == receiver.id),
+                encode_row(TARGETS, receiver, ("health",)),
+            )
+            connection.execute(delete(OUTBOX).where(OUTBOX.c.id.in_([one.id for one in finished])))
+
+
+def _read_receivers(connection: Connection, query: Any) -> list[NotificationReceiver]:
+    return [
+        _TARGET.validate_python(decode_columns(TARGETS, name_columns(TARGETS, columns)))
+        for columns in connection.execute(query)
+    ]

@@ -1,0 +1,1 @@
+"""Decides which job gets which nodes, and which must make room."""

@@ -1,0 +1,1 @@
+"""PURE: what the scheduler knows about jobs, saves with them, and answers."""

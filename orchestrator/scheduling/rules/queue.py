@@ -1,0 +1,158 @@
+"""Runs the scheduler on the observed cluster, and answers each waiting job. PURE."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, field, replace
+
+from keepstep.protocol.reasons import Reason
+from orchestrator.jobs.model.entities import ClusterView, Job
+from orchestrator.jobs.model.rule_errors import guard_rule
+from orchestrator.jobs.model.states import AttemptState
+from orchestrator.nodes.rules.availability import name_closed_nodes
+from orchestrator.scheduling.model.claims import CapacityClaim
+from orchestrator.scheduling.model.outcomes import JobPlacement, WaitExplanation
+from orchestrator.scheduling.model.workloads import PlacementRequest
+from orchestrator.scheduling.rules.explanations import explain_schedule
+from orchestrator.scheduling.rules.node_capacity import list_node_capacities
+from orchestrator.scheduling.rules.parallel_limits import explain_parallel_limits
+from orchestrator.scheduling.rules.pool import NodePool
+from orchestrator.scheduling.rules.requests import (
+    build_running_job,
+    build_running_request,
+    build_waiting_request,
+)
+from orchestrator.scheduling.rules.scheduler import SchedulingResult, schedule_jobs
+
+SCHEDULER_REASONS = (Reason.WAITING_FOR_ROOM, Reason.WAITING_FOR_NODES, Reason.WAITING_FOR_QUOTA)
+QueueResponses = dict[str, JobPlacement | WaitExplanation]  # by job id
+
+
+@dataclass(frozen=True)
+class QueueDecision:
+    """The result of one scheduling pass over the queue.
+
+    ``answers``: for waiting jobs, by id. ``schedule``: None if the scheduler did not run.
+    ``broken``: the errors of the jobs that it had to leave out.
+    """
+
+    answers: dict[str, JobPlacement | WaitExplanation]
+    schedule: SchedulingResult | None = None
+    jobs: dict[str, Job] = field(default_factory=dict)
+    broken: dict[str, str] = field(default_factory=dict)
+
+    @property
+    def claims(self) -> dict[str, CapacityClaim]:
+        return self.schedule.claims if self.schedule else {}
+
+
+def decide_queue(cluster: ClusterView, waiting: Sequence[Job], now: float) -> QueueDecision:
+    """Schedule the queue, and return for each waiting job its nodes or why it must wait.
+
+    The scheduler sees the ``waiting`` jobs, and the running jobs of ``cluster`` that want more
+    nodes. A job that cannot start for another reason gets its answer here.
+    """
+    # A job must not get a second group while a stray one exists.
+    orphaned = {job_id for job_id, _ in cluster.orphaned_groups}
+    jobs = {job.id: job for job in (*cluster.jobs, *waiting)}
+    without_turn = explain_parallel_limits(jobs.values())
+    answers: QueueResponses = {}
+    queue = []
+    for job in waiting:
+        if job.id in orphaned:
+            continue
+        if job.id in without_turn:
+            answers[job.id] = without_turn[job.id]
+        elif problem := cluster.secret_problems.get(job.id):
+            answers[job.id] = WaitExplanation(Reason.SECRETS_LOCKED, problem)
+        else:
+            queue.append(job)
+    # Ray does not answer, so nothing can be scheduled. A job that has a reason from the scheduler
+    # keeps it, because that says more.
+    if cluster.nodes is None:
+        no_answer = WaitExplanation(
+            Reason.UNREACHABLE, "the cluster does not answer, so no job can start"
+        )
+        answers |= {
+            job.id: no_answer._replace(claim=job.turn.claim)
+            for job in queue
+            if job.reason not in SCHEDULER_REASONS
+        }
+        return QueueDecision(answers, jobs=jobs)
+    broken: dict[str, str] = {}
+    requests = {}
+    for job in queue:
+        with guard_rule(broken, job.id, "schedule this job"):
+            requests[job.id] = build_waiting_request(
+                job, cluster.attempts.get(job.id), cluster.scheduler_config, now
+            )
+    decision = _run_scheduler(cluster, jobs, requests, broken, now)
+    return replace(decision, answers=answers | decision.answers, broken=broken)
+
+
+def _run_scheduler(
+    cluster: ClusterView,
+    jobs: dict[str, Job],
+    pending: dict[str, PlacementRequest],
+    broken: dict[str, str],
+    now: float,
+) -> QueueDecision:
+    """Build the scheduler's input, run it, and turn its result into answers.
+
+    ``pending``: the requests of the waiting jobs, by job id. Running jobs that want more nodes add
+    theirs.
+    """
+    nodes = {node.id: node for node in cluster.nodes or ()}
+    running = [
+        (job, cluster.attempts[job.id])
+        for job in cluster.jobs
+        if job.id in cluster.attempts and cluster.attempts[job.id].state is not AttemptState.ENDED
+    ]
+    growing = []
+    for job, attempt in running:
+        with guard_rule(broken, job.id, "schedule this job"):
+            if request := build_running_request(job, attempt, cluster, nodes, now):
+                growing.append(request)
+    if not pending and not growing:
+        return QueueDecision({}, jobs=jobs)
+    # A node in a health check counts as full, not as missing, so that a large job keeps its
+    # reservation.
+    usable = (
+        replace(node, free_cpus=0) if node.id in cluster.nodes_in_check else node
+        for node in nodes.values()
+    )
+    pool = NodePool(list_node_capacities(usable, cluster.attempts.values(), cluster.groups))
+    requests = list(pending.values())
+    running_jobs = []
+    for job, attempt in running:
+        with guard_rule(broken, job.id, "schedule this job"):
+            running_jobs.append(build_running_job(job, attempt, cluster, nodes, now))
+    gpu_types = {node.id: node.gpu_type or "" for node in nodes.values() if node.gpus}
+    schedule = schedule_jobs(
+        requests + growing,
+        running_jobs,
+        pool,
+        gpu_types,
+        cluster.scheduler_config,
+        now,
+    )
+    answers = explain_schedule(schedule, jobs, pending)
+    return QueueDecision(
+        answers=name_closed_nodes(answers, requests, cluster),
+        schedule=schedule,
+        jobs=jobs,
+    )
+
+
+def with_newest_reports(cluster: ClusterView) -> ClusterView:
+    """Return the cluster as if each attempt had already saved its group's newest report.
+
+    The scheduler uses a report only if the attempt has recorded its version. So without this, a
+    job whose report is not saved yet could not be asked to make room for another.
+    """
+    attempts = dict(cluster.attempts)
+    for attempt in cluster.attempts.values():
+        view = cluster.groups.get((attempt.job_id, attempt.number))
+        if view and view.report:
+            attempts[attempt.job_id] = replace(attempt, report_version=view.report.version)
+    return replace(cluster, attempts=attempts)

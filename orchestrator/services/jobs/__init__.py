@@ -1,1 +1,0 @@
-"""What users can do with jobs: submit, inspect, cancel, retry. Start with ``service``."""

@@ -1,1 +1,0 @@
-"""Reads what jobs have produced: their files, metrics and costs."""

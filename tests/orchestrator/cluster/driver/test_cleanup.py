@@ -1,0 +1,99 @@
+"""One task per machine at a time removes the leftovers of groups, no matter how many groups wait or how often they ask."""
+
+from __future__ import annotations
+
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from orchestrator.cluster.driver import cleanup
+from orchestrator.cluster.driver.cleanup import ClusterCleanup
+
+
+class Tasks:
+    """Stands in for Ray: a task ends when ``ready`` is set, and leaves ``stuck`` processes."""
+
+    def __init__(self) -> None:
+        self.begun: list[tuple[str, list[str]]] = []
+        self.ready = threading.Event()
+        self.stuck: dict[str, list[int]] = {}
+        self.broken = False
+
+    def begin(self, address: str, keys: list[str]) -> list[str]:
+        self.begun.append((address, keys))
+        return keys
+
+    def result(self, keys: list[str]) -> dict[str, list[int]] | None:
+        if self.broken:
+            raise RuntimeError("the machine has left")
+        return {key: self.stuck.get(key, []) for key in keys} if self.ready.is_set() else None
+
+
+@pytest.fixture
+def tasks() -> Tasks:
+    return Tasks()
+
+
+@pytest.fixture
+def machines(tasks: Tasks, monkeypatch: pytest.MonkeyPatch) -> ClusterCleanup:
+    monkeypatch.setattr(cleanup, "POLL_INTERVAL_S", 0.001)
+    return ClusterCleanup(tasks.begin, tasks.result)
+
+
+def test_groups_that_wait_share_the_next_task_the_oldest_first(tasks: Tasks, machines: ClusterCleanup) -> None:
+    for _ in range(3):  # however often they ask
+        for key in ("a.1", "b.1", "c.1"):
+            assert machines.sweep(key, ["m"], 0.0) == ({}, ["m"])
+    assert tasks.begun == [("m", ["a.1"])]
+    tasks.ready.set()
+    assert machines.sweep("c.1", ["m"], 5.0) == ({}, [])
+    assert tasks.begun == [("m", ["a.1"]), ("m", ["b.1", "c.1"])]
+
+
+def test_a_late_result_counts_for_the_next_request(tasks: Tasks, machines: ClusterCleanup) -> None:
+    """Otherwise a machine that is always slower than the timeout would never finish."""
+    assert machines.sweep("a.1", ["m"], 0.0) == ({}, ["m"])
+    assert machines.sweep("b.1", ["m"], 0.0) == ({}, ["m"])
+    tasks.ready.set()
+    assert machines.sweep("b.1", ["m"], 5.0) == ({}, [])
+    assert machines.sweep("a.1", ["m"], 0.0) == ({}, [])
+    assert len(tasks.begun) == 2
+
+
+def test_a_task_takes_no_more_groups_than_it_can_end_soon(tasks: Tasks, machines: ClusterCleanup) -> None:
+    keys = [f"{number}.1" for number in range(2 * cleanup.BATCH + 1)]
+    for key in keys:
+        machines.sweep(key, ["m"], 0.0)
+    tasks.ready.set()
+    with ThreadPoolExecutor(len(keys)) as pool:
+        assert all(found == ({}, []) for found in pool.map(lambda key: machines.sweep(key, ["m"], 20.0), keys))
+    assert [len(batch) for _, batch in tasks.begun] == [1, cleanup.BATCH, cleanup.BATCH]
+    assert [key for _, batch in tasks.begun for key in batch] == keys
+
+
+def test_each_machine_has_its_own_task_and_reports_stuck_processes(tasks: Tasks, machines: ClusterCleanup) -> None:
+    tasks.ready.set()
+    tasks.stuck = {"a.1": [17]}
+    assert machines.sweep("a.1", ["m", "n"], 5.0) == ({"m": [17], "n": [17]}, [])
+    assert machines.sweep("b.1", ["n"], 5.0) == ({}, [])
+
+
+def test_a_failed_task_is_reported_once_and_then_restarted(tasks: Tasks, machines: ClusterCleanup) -> None:
+    tasks.broken = True
+    with pytest.raises(RuntimeError, match="has left"):
+        machines.sweep("a.1", ["m"], 5.0)
+    tasks.broken = False
+    tasks.ready.set()
+    assert machines.sweep("a.1", ["m"], 5.0) == ({}, [])
+    assert len(tasks.begun) == 2
+
+
+def test_the_oldest_uncollected_results_are_forgotten(tasks: Tasks, machines: ClusterCleanup, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(cleanup, "KEPT_RESULTS", 1)
+    for key in ("a.1", "b.1", "c.1"):
+        machines.sweep(key, ["m"], 0.0)
+    tasks.ready.set()
+    for key in ("c.1", "b.1", "a.1"):
+        assert machines.sweep(key, ["m"], 5.0) == ({}, [])
+    assert [keys for _, keys in tasks.begun] == [["a.1"], ["b.1", "c.1"], ["a.1"]]

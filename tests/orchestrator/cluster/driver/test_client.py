@@ -1,0 +1,118 @@
+"""If the Ray driver process gets stuck, calls time out and a new driver replaces it. A program without Ray stands in for it."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from types import SimpleNamespace
+from typing import ClassVar
+
+import pytest
+
+from orchestrator.cluster.connection import RayCluster, connect_cluster
+from orchestrator.cluster.driver import client
+from orchestrator.errors import Unavailable
+
+PROGRAM = """
+import sys, time
+from multiprocessing.connection import Connection
+server = Connection(int(sys.argv[1]))
+server.recv()
+server.send((0, True, None))
+while (call := server.recv())[1] == "nodes":
+    server.send((call[0], True, ()))
+time.sleep(100)
+"""
+
+
+class Here:
+    """A cluster that is always alive."""
+
+    here: ClassVar[dict[str, str]] = {}
+
+    def open(self) -> tuple[str, dict[str, str]]:
+        return "here:1", {}
+
+    def gone(self) -> str | None:
+        return None
+
+
+@pytest.fixture
+def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[RayCluster]:
+    monkeypatch.setattr(client, "PROGRAM", ["-c", PROGRAM])
+    monkeypatch.setattr(client, "STUCK_S", 1.0)
+    monkeypatch.setattr(client, "SEND_S", 1)
+    monkeypatch.setattr(client, "PASS_LIMIT_S", 0.5)
+    with connect_cluster(Here(), "test", tmp_path / "said", threading.Event()) as cluster:
+        yield cluster
+
+
+def answers(cluster: RayCluster) -> bool:
+    try:
+        return cluster.nodes() == ()
+    except Unavailable:
+        return False
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(60)
+@pytest.mark.parametrize("keys", [1, 100_000], ids=["a message that it has taken", "one that it takes only in part"])
+def test_a_stuck_driver_is_replaced(cluster: RayCluster, keys: int) -> None:
+    assert answers(cluster)
+    for _ in range(2):  # the first stops it
+        with pytest.raises(Unavailable):
+            cluster.groups.observe([("job-aaaaaaaaaaaa", number) for number in range(keys)], None)
+    while not answers(cluster):
+        pass
+    assert cluster.problem is None
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("limits", [["MAX_RSS_BYTES"], ["MIN_LIFE_S"], ["MAX_RSS_BYTES", "MIN_LIFE_S"]])
+def test_a_driver_must_go_if_it_is_both_large_and_old(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, limits: list[str]) -> None:
+    monkeypatch.setattr(client, "PROGRAM", ["-c", PROGRAM])
+    for name in limits:
+        monkeypatch.setattr(client, name, 0)
+    driver = client.DriverClient(client.ClusterAddress("here:1", {}, "test"), tmp_path / "said", lambda: None, lambda: None)
+    problem = driver.problem
+    driver.end()
+    assert (problem is not None) == (len(limits) == 2)
+
+
+DEAF_TO_OTHERS = """
+import sys
+from multiprocessing.connection import Connection
+server = Connection(int(sys.argv[1]))
+server.recv()
+server.send((0, True, None))
+while call := server.recv():
+    if call[1] == "nodes":
+        server.send((call[0], True, ()))
+"""
+
+
+@pytest.mark.slow
+def test_an_answer_that_comes_just_when_silence_is_noted_ends_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(client, "PROGRAM", ["-c", DEAF_TO_OTHERS])
+    monkeypatch.setattr(client, "STUCK_S", 0.0)
+    monkeypatch.setattr(client, "PASS_LIMIT_S", 0.5)
+    driver = client.DriverClient(client.ClusterAddress("here:1", {}, "test"), tmp_path / "said", lambda: None, lambda: None)
+
+    def now() -> float:
+        moment = time.monotonic()
+        assert driver.call("nodes") == ()
+        return moment
+
+    try:
+        with monkeypatch.context() as noting:
+            noting.setattr(client, "time", SimpleNamespace(monotonic=now))
+            with pytest.raises(Unavailable, match="does not respond"):
+                driver.call("groups.observe", [], None)
+        assert driver.problem is None
+        with pytest.raises(Unavailable, match="does not respond"):
+            driver.call("groups.observe", [], None)
+        assert driver.problem == "the driver process was stuck"
+    finally:
+        driver.end()

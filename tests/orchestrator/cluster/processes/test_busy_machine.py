@@ -1,0 +1,84 @@
+"""A start of the embedded cluster on a busy machine is repeated, and says what slows it down."""
+
+from __future__ import annotations
+
+import os
+import threading
+import time
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+from api.cli.commands import server
+from orchestrator.cluster import session
+from orchestrator.cluster.processes import cluster_record, cluster_starter, embedded_cluster
+from orchestrator.errors import Unavailable
+
+IDLE, BURNING = (0.1, 0.1, 0.1), (900.0, 900.0, 900.0)
+
+
+@pytest.fixture
+def tries(monkeypatch: pytest.MonkeyPatch) -> list[str]:
+    """Ids of the clusters that were begun; none of them comes up before the third."""
+    begun: list[str] = []
+
+    def launch(state_dir: Path, cluster: cluster_record.ClusterRecord, limit_s: float) -> str:
+        begun.append(cluster.id)
+        if len(begun) < 3:
+            raise cluster_starter.ClusterStartError("Ray did not start: too slow")
+        return "127.0.0.1:1"
+
+    monkeypatch.setattr(embedded_cluster, "launch_cluster", launch)
+    return begun
+
+
+def load(monkeypatch: pytest.MonkeyPatch, of: tuple[float, float, float]) -> None:
+    monkeypatch.setattr(os, "getloadavg", lambda: of)
+
+
+def test_a_busy_machine_gets_three_tries(tmp_path: Path, tries: list[str], monkeypatch: pytest.MonkeyPatch) -> None:
+    load(monkeypatch, BURNING)
+    assert embedded_cluster.start_cluster(tmp_path).address == "127.0.0.1:1"
+    assert len(set(tries)) == 3  # nothing is shared with a try that failed
+    embedded_cluster.stop_cluster(tmp_path)
+
+
+def test_an_idle_machine_gets_one(tmp_path: Path, tries: list[str], monkeypatch: pytest.MonkeyPatch) -> None:
+    load(monkeypatch, IDLE)
+    with pytest.raises(cluster_starter.ClusterStartError, match=r"too slow$"):
+        embedded_cluster.start_cluster(tmp_path)
+    assert len(tries) == 1
+    assert list(tmp_path.iterdir()) == []
+
+
+def test_the_last_error_names_the_busy_machine(tmp_path: Path, tries: list[str], monkeypatch: pytest.MonkeyPatch) -> None:
+    load(monkeypatch, BURNING)
+    monkeypatch.setattr(embedded_cluster, "TRIES", 2)
+    with pytest.raises(cluster_starter.ClusterStartError, match=r"too slow; this machine is busy \(load 900 on \d+ cores\): close other"):
+        embedded_cluster.start_cluster(tmp_path)
+    assert list(tmp_path.iterdir()) == []
+
+
+@pytest.mark.parametrize(("of", "said"), [(IDLE, "Ray takes longer than usual"), (BURNING, "this machine is busy")])
+def test_a_slow_start_says_why(
+    of: tuple[float, float, float], said: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    load(monkeypatch, of)
+    server._explain_slow_start()
+    assert f"still starting: {said}" in capsys.readouterr().err
+
+
+def refuse() -> None:
+    raise Unavailable("nothing answers")
+
+
+def test_a_long_wait_ends_when_it_is_of_no_use(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(session, "KNOCKS_S", 0.01)
+    free = threading.Event()
+    hang: Callable[[], bool] = free.wait
+    began = time.monotonic()
+    with pytest.raises(Unavailable, match="nothing answers"):
+        session.call_with_timeout(hang, 200.0, refuse)
+    assert time.monotonic() - began < 100
+    free.set()

@@ -1,0 +1,37 @@
+"""Which failed jobs get a command to run."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from orchestrator.jobs.model.states import JobState
+from orchestrator.jobs.rules.insights.failure_advice import advise_after_failure
+from tests.orchestrator.make import job, spec
+from workers.contract.messages import Failure, FailureClass
+
+WITH_CODE = spec(bundle="0" * 64)
+
+
+def repeated(kind: FailureClass) -> dict[str, Any]:
+    return {"reason": "NoProgress", "failures": (Failure(0.0, kind, "cause", "signature", 1),)}
+
+
+@pytest.mark.parametrize(
+    ("facts", "options"),
+    [
+        ({"reason": "UserError", "spec": WITH_CODE}, " --working-dir ."),
+        ({"reason": "Incomplete"}, ""),
+        ({"reason": "RunTimeout", "spec": WITH_CODE}, ""),
+        (repeated(FailureClass.OUT_OF_MEMORY), ""),
+    ],
+)
+def test_the_advice_ends_with_the_command(facts: dict[str, Any], options: str) -> None:
+    failed = job(JobState.FAILED, **facts)
+    assert str(advise_after_failure(failed)).endswith(f"`keepstep retry {failed.id}{options}`")
+
+
+@pytest.mark.parametrize("facts", [repeated(FailureClass.INFRASTRUCTURE), {"reason": "NoValidCheckpoint"}, {"reason": "NonFinite"}])
+def test_other_failures_get_none(facts: dict[str, Any]) -> None:
+    assert advise_after_failure(job(JobState.FAILED, **facts)) is None

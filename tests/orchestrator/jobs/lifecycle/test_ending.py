@@ -1,0 +1,184 @@
+"""How long a group may take to end, and what the job reports about its last state."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from orchestrator.jobs.model.entities import ClusterView
+from orchestrator.jobs.model.states import AttemptState as A
+from orchestrator.jobs.model.states import JobState as S
+from orchestrator.jobs.model.stops import Stop, StopCause
+from orchestrator.jobs.rules.lifecycle.inactive_jobs import waiting_since
+from orchestrator.jobs.rules.lifecycle.preemptibility import BREAK_S, EXCUSED_S, has_overstayed
+from orchestrator.jobs.rules.lifecycle.stopping import END_MARGIN_S, NEVER_ANSWERED_S
+from orchestrator.scheduling.model.claims import SchedulingStatus
+from orchestrator.scheduling.rules.requests import build_running_job
+from tests.orchestrator.decisions import CANCEL, END, END_TO_RESUME, GONE, HALFWAY, REMOVE, SUSPEND, ended, look, running, short
+from tests.orchestrator.make import ABSENT, NOW, SILENT, attempt, job, seen, spec
+from workers.contract.assignment import EndOrder
+from workers.contract.messages import Origin, Outcome, RankReport, RankState
+from workers.policy.checkpoints.final_checkpoint import SAVE_STALL_S
+
+
+@pytest.mark.parametrize(
+    ("answered", "limit_s"), [(5, 5 + END_MARGIN_S), pytest.param(0, NEVER_ANSWERED_S, id="its coordinator is still starting")]
+)
+def test_a_group_that_does_not_end_is_removed_after_grace_and_margin(answered: int, limit_s: float) -> None:
+    before = job(S.CANCELLING, attempt=1, stop=Stop(StopCause.CANCEL, grace_s=5.0), unreachable_since=NOW - END_MARGIN_S)
+    ending, view = attempt(A.ENDING, report_version=answered), replace(SILENT, in_state_s=limit_s - 1)
+    assert short(look(before, ending, view))[2:] == (A.ENDING, EndOrder(5, save=True))
+    assert short(look(before, ending, replace(view, in_state_s=limit_s)))[2:] == (A.REMOVING, REMOVE)
+
+
+@pytest.mark.parametrize(("given", "step_s", "grace_s"), [("auto", 0.1, 30), ("auto", 12.0, 68), ("auto", 2000.0, 3600), (30, 12.0, 30)])
+@pytest.mark.parametrize("stop", [CANCEL, SUSPEND])
+def test_the_grace_period_follows_the_step_time_unless_it_is_given(stop: Any, given: Any, step_s: float, grace_s: float) -> None:
+    slow = attempt(ranks=(RankReport(0, 0, "n1", 0, 0, 71, RankState.RUNNING, step_seconds=step_s),))
+    step = look(running(spec=spec(timeouts={"grace_s": given}), **stop), slow, seen())
+    assert short(step)[-1] == EndOrder(grace_s, save=True, will_resume=stop is SUSPEND)
+
+
+def test_the_deadline_starts_when_the_group_is_asked_to_end() -> None:
+    """Ray was away for an hour when the cancel was asked for."""
+    step = look(running(**CANCEL), attempt(), replace(seen(), in_state_s=3600.0))
+    assert short(step)[2:] == (A.ENDING, END)
+
+
+@pytest.mark.parametrize(("answered", "saves_s"), [(5, SAVE_STALL_S), (0, 0)])
+def test_a_group_that_cannot_save_in_time_is_removed_with_an_event(answered: int, saves_s: float) -> None:
+    ending, view = replace(HALFWAY, report_version=answered), replace(SILENT, in_state_s=30 + saves_s + END_MARGIN_S)
+    before = running(**SUSPEND, reason="SuspendRequested", best_step=47, checkpoint_step=40)
+    assert short(look(before, ending, replace(view, in_state_s=view.in_state_s - 1)))[2:] == (A.ENDING, END_TO_RESUME)
+    step = look(before, ending, view)
+    assert short(step)[2:] == (A.REMOVING, REMOVE)
+    assert [e.reason for e in step.events] == ["Ending"]
+    rests = look(step.job, step.attempt, ABSENT, removed=True).job
+    assert rests.message == (
+        f"suspended on request; its group did not end within {90 + saves_s:g} s; "
+        "it continues from the checkpoint of step 40, 7 steps behind its last one"
+    )
+    assert rests.failures == ()
+
+
+@pytest.mark.parametrize(
+    ("facts", "expected"),
+    [
+        ({"best_step": 41, "checkpoint_step": 40}, "it continues from the checkpoint of step 40, 1 step behind its last one"),
+        ({"best_step": 40, "checkpoint_step": 40}, "it continues from the checkpoint of step 40, its last step"),
+        ({"best_step": 40}, "it has no checkpoint, so it will repeat its 40 steps"),
+        ({}, "KeepStep has saved no state, so the script continues from its own checkpoint or starts over"),
+        ({"origin": Origin("job-p", "/c/7", 7)}, "it continues from the checkpoint of step 7, its last step"),
+    ],
+)
+def test_the_resume_point_is_reported_when_the_group_has_vanished(facts: dict[str, Any], expected: str) -> None:
+    step = look(running(**SUSPEND, **facts), HALFWAY, GONE)
+    assert step.job.failures == step.job.open_incidents == ()
+    rests = look(step.job, step.attempt, ABSENT, removed=True).job
+    assert rests.message == f"suspended on request; its group disappeared before it reported an outcome; {expected}"
+
+
+@pytest.mark.parametrize(("unsaved", "expected"), [("full", "its newest state could not be saved: full; "), (None, "")])
+def test_a_suspended_job_says_why_its_last_state_was_not_saved(unsaved: str | None, expected: str) -> None:
+    view = ended(Outcome.STOPPED, reason="Stopped", message="ended on request", unsaved=unsaved)
+    step = look(running(**SUSPEND, best_step=47, checkpoint_step=40), HALFWAY, view)
+    rests = look(step.job, step.attempt, ABSENT, removed=True).job
+    assert rests.message == (f"suspended on request; {expected}it continues from the checkpoint of step 40, 7 steps behind its last one")
+
+
+def test_a_silent_group_is_reported_once_while_it_ends() -> None:
+    for wanted in (CANCEL, SUSPEND):
+        step = look(running(**wanted, unreachable_since=NOW - 60), HALFWAY, SILENT)
+        assert "unreachable, last seen Jan 15 at 07:59:00 UTC" in step.job.message
+        assert len(step.events) == 1
+        assert not look(step.job, step.attempt, SILENT, now=NOW + 1).changed
+
+
+def test_time_that_a_job_is_suspended_does_not_count_as_its_run() -> None:
+    hour = spec(timeouts={"run_hours": 1.0})
+    rests = job(
+        S.SUSPENDED,
+        reason="Suspended",
+        stop=Stop(StopCause.SUSPEND),
+        spec=hour,
+        started_at=NOW - 3000,
+        suspended_at=NOW - 2000,
+        suspended_s=500.0,
+        attempt=1,
+    )
+    assert not look(rests, attempt(A.ENDED), None, now=NOW + 90_000).changed
+    back = look(replace(rests, stop=None), attempt(A.ENDED, ended_at=NOW - 2001), None).job
+    assert (back.state, back.suspended_at, back.suspended_s, back.resumed_at) == (S.PENDING, None, 2500.0, NOW)
+    assert waiting_since(back, attempt(A.ENDED, ended_at=NOW - 2001)) == NOW, "it does not pass those that have waited meanwhile"
+    trains = replace(back, state=S.RUNNING)
+    assert look(trains, attempt(), seen()).job.look_again_at == NOW + 3600 - 3000 + 2500
+
+
+def test_a_cancel_leaves_the_last_checkpoint_of_a_run_that_was_over_its_time() -> None:
+    ranks = (RankReport(0, 0, "n1", 0, 0, 71, RankState.EXITED, exit_code=0),)
+    step = look(running(**CANCEL), attempt(ranks=ranks, report_version=5), SILENT)
+    assert short(step)[2:] == (A.ENDING, END)
+    late = replace(SILENT, in_state_s=30 + SAVE_STALL_S + END_MARGIN_S)
+    assert short(look(step.job, step.attempt, replace(late, in_state_s=late.in_state_s - 1)))[2:] == (A.ENDING, END)
+    assert short(look(step.job, step.attempt, late))[2:] == (A.REMOVING, REMOVE)
+
+
+@pytest.mark.parametrize(("forced", "state", "action"), [(False, A.ENDING, END), (True, A.REMOVING, REMOVE)])
+def test_a_cancel_waits_for_the_final_checkpoint_unless_it_is_forced(forced: bool, state: A, action: object) -> None:
+    step = look(running(stop=Stop(StopCause.CANCEL, saves=not forced)), attempt(report_version=5), seen())
+    assert short(step)[3:] == (replace(END, save=not forced),)
+    assert short(look(step.job, step.attempt, replace(seen(), in_state_s=30 + END_MARGIN_S)))[2:] == (state, action)
+
+
+@pytest.mark.parametrize(
+    ("facts", "remark"),
+    [
+        ({"best_step": 47, "checkpoint_step": 40}, "; its newest checkpoint has step 40, so a retry repeats 7 steps"),
+        ({"best_step": 40, "checkpoint_step": 40}, ""),
+        pytest.param({"best_step": 47}, "", id="the script saves its own state"),
+    ],
+)
+def test_a_cancelled_or_failed_job_names_the_steps_that_it_did_not_save(facts: dict[str, Any], remark: str) -> None:
+    step = look(job(S.CANCELLING, **CANCEL, **facts), attempt(A.REMOVING, outcome=Outcome.STOPPED), ABSENT, removed=True)
+    assert step.job.message == f"cancelled on request{remark}"
+    failed = attempt(A.REMOVING, outcome=Outcome.FAILED, reason="UserError", message="a typo")
+    assert look(job(S.RUNNING, **facts), failed, ABSENT, removed=True).job.message == f"a typo{remark}"
+
+
+@pytest.mark.parametrize(
+    ("facts", "state"),
+    [
+        pytest.param(SUSPEND, A.ENDING, id="suspend"),
+        pytest.param(SUSPEND | {"unreachable_since": NOW - SAVE_STALL_S}, A.REMOVING, id="silent for long"),
+        pytest.param(SUSPEND | {"spec": spec(timeouts={"run_hours": 1}), "started_at": NOW - 7200}, A.REMOVING, id="its time is over"),
+        pytest.param(SUSPEND | {"suspended_by": "olga"}, A.REMOVING, id="by an operator"),
+        pytest.param(CANCEL, A.REMOVING, id="cancel"),
+    ],
+)
+def test_only_a_suspend_waits_for_storage_without_a_deadline(facts: dict[str, Any], state: A) -> None:
+    step = look(replace(running(), reason="StorageUnavailable", **facts), HALFWAY, replace(SILENT, in_state_s=7200.0))
+    assert step.attempt.state is state
+
+
+@pytest.mark.parametrize("state", [A.ACTIVE, A.ENDING])
+def test_the_scheduler_does_not_count_on_a_job_that_waits_for_storage(state: A) -> None:
+    waits = replace(running(), reason="StorageUnavailable")
+    held = build_running_job(waits, attempt(state), ClusterView((waits,), {}, {}, nodes=None), {}, NOW)
+    assert (held.leaving, held.failed_to_yield) == (False, True)
+
+
+@pytest.mark.parametrize(
+    ("reason", "first_s", "last_s", "waits", "must_leave"),
+    [
+        pytest.param("StorageUnavailable", EXCUSED_S - 1, 1, True, False, id="not yet"),
+        pytest.param("StorageUnavailable", EXCUSED_S + 1, EXCUSED_S, True, True, id="one long wait"),
+        pytest.param("StorageUnavailable", EXCUSED_S + 1, 1, False, False, id="the storage is back"),
+        pytest.param("Training", EXCUSED_S + 1, BREAK_S - 1, True, True, id="again and again"),
+        pytest.param("Training", EXCUSED_S + 1, BREAK_S, True, False, id="a new outage"),
+    ],
+)
+def test_how_long_an_outage_keeps_other_jobs_out(reason: str, first_s: float, last_s: float, waits: bool, must_leave: bool) -> None:
+    before = replace(running(), reason=reason, turn=SchedulingStatus(unable_to_save=(NOW - first_s, NOW - last_s)))
+    assert has_overstayed(look(before, attempt(), seen(waits_for_storage=waits)).job, NOW) is must_leave

@@ -1,0 +1,407 @@
+"""Each lifecycle rule: observation -> job state, reason, attempt state and action."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from keepstep.protocol.report import Source
+from orchestrator.jobs.model.absence import AbsenceKind, GroupAbsence
+from orchestrator.jobs.model.actions import CreateGroup
+from orchestrator.jobs.model.entities import Attempt, GroupView, Job
+from orchestrator.jobs.model.states import AttemptState as A
+from orchestrator.jobs.model.states import JobState as S
+from orchestrator.jobs.model.stops import Stop, StopCause
+from orchestrator.jobs.rules.lifecycle.group_spec import build_group_spec
+from orchestrator.jobs.rules.lifecycle.inactive_jobs import place_job
+from orchestrator.jobs.rules.lifecycle.lost_attempts import count_budget_use
+from orchestrator.jobs.rules.lifecycle.stopping import record_takedown
+from orchestrator.jobs.rules.lifecycle.transitions import START_MARGIN_S, decide_job
+from orchestrator.scheduling.model.outcomes import JobPlacement
+from tests.orchestrator.decisions import CANCEL, END, END_TO_RESUME, GONE, HALFWAY, REMOVE, SUSPEND, ended, look, running, short
+from tests.orchestrator.make import ABSENT, NOW, ROOTS, SILENT, UNKNOWN, attempt, job, seen, spec
+from workers.contract.group_spec import Success
+from workers.contract.messages import (
+    CheckpointRecord,
+    Failure,
+    FailureClass,
+    GroupEvent,
+    GroupPhase,
+    Incident,
+    NodePlace,
+    Outcome,
+    RankReport,
+    RankState,
+)
+
+PHASES = [
+    (GroupPhase.PLACING, S.STARTING, "Placed"),
+    (GroupPhase.WARMING, S.STARTING, "Warming"),
+    (GroupPhase.STARTING, S.STARTING, "Launched"),
+    (GroupPhase.RUNNING, S.RUNNING, "Training"),
+    (GroupPhase.RECOVERING, S.RECOVERING, "Recovering"),
+    (GroupPhase.ENDING, S.STARTING, "Placed"),
+]
+
+
+@pytest.mark.parametrize(("phase", "state", "reason"), PHASES)
+def test_a_group_phase_shows_as_a_job_state(phase: GroupPhase, state: S, reason: str) -> None:
+    step = look(job(S.STARTING, reason="Placed", attempt=1), attempt(A.PLANNED), seen(phase))
+    assert short(step) == (state, reason, A.ACTIVE)
+
+
+STARTING, RUNNING, ASKED, UNSEEN = job(S.STARTING, attempt=1), running(), running(**CANCEL), running(unreachable_since=NOW - 3600)
+PLANNED, ACTIVE = attempt(A.PLANNED), attempt()
+CANCELLING, TRAINING, LEAVES = (S.CANCELLING, "CancelRequested"), (S.RUNNING, "Training"), (A.REMOVING, REMOVE)
+SUSPENDING = (S.RUNNING, "SuspendRequested")
+RULES: list[tuple[str, Job, Attempt | None, GroupView | None, bool, tuple[Any, ...]]] = [
+    ("cancel while it waits", job(stop=Stop(StopCause.CANCEL)), None, None, False, (S.CANCELLED, "Cancelled", None)),
+    ("cancel between attempts", job(**CANCEL), attempt(A.ENDED), None, False, (S.CANCELLED, "Cancelled", A.ENDED)),
+    ("waits on", job(), None, None, False, (S.PENDING, "Submitted", None)),
+    ("the group is not there yet", STARTING, PLANNED, ABSENT, False, (S.STARTING, "Submitted", A.PLANNED, "create")),
+    ("half of the group is there", STARTING, PLANNED, SILENT, False, (S.STARTING, "Submitted", A.PLANNED, "create")),
+    ("Ray is away while it is made", STARTING, PLANNED, UNKNOWN, False, (S.STARTING, "Submitted", A.PLANNED)),
+    ("a new coordinator", RUNNING, ACTIVE, seen(GroupPhase.WARMING), False, (S.RECOVERING, "Recovering", A.ACTIVE)),
+    ("an old report is ignored", running(), attempt(report_version=9), seen(GroupPhase.WARMING), False, (*TRAINING, A.ACTIVE)),
+    ("old reports for an hour", UNSEEN, attempt(report_version=9), seen(), False, (S.RUNNING, "Unreachable", A.ACTIVE)),
+    ("silent: left alone", RUNNING, ACTIVE, SILENT, False, (*TRAINING, A.ACTIVE)),
+    ("silent for an hour: left alone", UNSEEN, ACTIVE, SILENT, False, (S.RUNNING, "Unreachable", A.ACTIVE)),
+    ("Ray away for an hour: left alone", UNSEEN, ACTIVE, UNKNOWN, False, (S.RUNNING, "Unreachable", A.ACTIVE)),
+    ("absent once: looked at again", RUNNING, ACTIVE, ABSENT, False, (*TRAINING, A.ACTIVE)),
+    ("absent for long: lost", running(), ACTIVE, GONE, False, (S.RECOVERING, "GroupLost", *LEAVES)),
+    ("succeeded, still there", RUNNING, ACTIVE, ended(Outcome.SUCCEEDED), False, (*TRAINING, *LEAVES)),
+    ("lost, says the coordinator", RUNNING, ACTIVE, ended(Outcome.LOST), False, (S.RECOVERING, "GroupLost", *LEAVES)),
+    ("stopped without a request", RUNNING, ACTIVE, ended(Outcome.STOPPED), False, (S.RECOVERING, "GroupLost", *LEAVES)),
+    ("cancel", ASKED, ACTIVE, seen(), False, (*CANCELLING, A.ENDING, END)),
+    ("cancel of a group that was never made", job(S.STARTING, **CANCEL), PLANNED, ABSENT, False, (*CANCELLING, *LEAVES)),
+    ("cancel of a silent group", ASKED, ACTIVE, SILENT, False, (*CANCELLING, A.ENDING, END)),
+    ("cancelled, but it had succeeded", ASKED, ACTIVE, ended(Outcome.SUCCEEDED), False, (*TRAINING, *LEAVES)),
+    ("cancelled while a lost one is removed", ASKED, attempt(A.REMOVING, outcome=Outcome.LOST), ABSENT, True, (*CANCELLING, *LEAVES)),
+    ("suspend while it waits", job(stop=Stop(StopCause.SUSPEND)), None, None, False, (S.SUSPENDED, "Suspended", None)),
+    ("suspend between attempts", job(**SUSPEND), attempt(A.ENDED), None, False, (S.SUSPENDED, "Suspended", A.ENDED)),
+    ("suspended, waits on", job(S.SUSPENDED, **SUSPEND), attempt(A.ENDED), None, False, (S.SUSPENDED, "Suspended", A.ENDED)),
+    ("suspended, resumed", job(S.SUSPENDED, attempt=1), attempt(A.ENDED), None, False, (S.PENDING, "Resumed", A.ENDED)),
+    ("suspended, cancelled", job(S.SUSPENDED, **CANCEL), attempt(A.ENDED), None, False, (S.CANCELLED, "Cancelled", A.ENDED)),
+    ("suspend", running(**SUSPEND), ACTIVE, seen(), False, (*SUSPENDING, A.ENDING, END_TO_RESUME)),
+    ("suspend of a group that recovers", job(S.RECOVERING, **SUSPEND), ACTIVE, seen(GroupPhase.RECOVERING), False,
+     (S.RECOVERING, "SuspendRequested", A.ENDING, END_TO_RESUME)),
+    ("suspend of a group that was never made", job(S.STARTING, **SUSPEND), PLANNED, ABSENT, False,
+     (S.STARTING, "SuspendRequested", *LEAVES)),
+    ("suspend of a silent group", running(**SUSPEND), ACTIVE, SILENT, False, (*SUSPENDING, A.ENDING, END_TO_RESUME)),
+    ("resumed while it is being suspended", RUNNING, HALFWAY, seen(GroupPhase.ENDING), False, (*SUSPENDING, A.ENDING, END_TO_RESUME)),
+    ("cancelled while it is being suspended", ASKED, HALFWAY, seen(GroupPhase.ENDING), False, (*CANCELLING, A.ENDING, END)),
+    ("its group ended, for a suspension", running(**SUSPEND), HALFWAY, ended(Outcome.STOPPED), False, (*TRAINING, *LEAVES)),
+    ("lost for another reason meanwhile", running(**SUSPEND), ACTIVE, ended(Outcome.LOST), False, (*TRAINING, *LEAVES)),
+    ("it succeeded meanwhile", running(**SUSPEND), HALFWAY, ended(Outcome.SUCCEEDED), False, (*TRAINING, *LEAVES)),
+    ("a run that is over its time", running(spec=spec(timeouts={"run_hours": 0.01})), attempt(), seen(), False,
+     (S.RUNNING, "RunTimeout", A.ENDING, END)),
+    ("removal is not complete", running(), attempt(A.REMOVING), ABSENT, False, (*TRAINING, *LEAVES)),
+    ("removed, but a late call made it again", running(), attempt(A.REMOVING), seen(), True, (*TRAINING, *LEAVES)),
+    ("a final job whose attempt was left", job(S.FAILED, attempt=1), attempt(), seen(), False, (S.FAILED, "Submitted", *LEAVES)),
+]  # fmt: skip
+
+
+@pytest.mark.parametrize(("before", "last", "view", "removed", "expected"), [row[1:] for row in RULES], ids=[row[0] for row in RULES])
+def test_rules(before: Job, last: Attempt | None, view: GroupView | None, removed: bool, expected: tuple[Any, ...]) -> None:
+    assert short(look(before, last, view, removed)) == expected
+
+
+LOST = {"outcome": Outcome.LOST, "reason": "NodeLost", "message": "a node is gone"}
+INFRA = tuple(Failure(NOW - n, FailureClass.INFRASTRUCTURE, "signal", "signal", 1) for n in range(3))
+OLD = tuple(replace(f, at=NOW - 90_000) for f in INFRA)
+STOPPED = {"outcome": Outcome.STOPPED, "reason": "SuspendRequested", "message": "ended on request"}
+TWO = spec(restart={"max_infrastructure": 2})
+AFTER = [
+    ("succeeded", running(), {"outcome": Outcome.SUCCEEDED}, S.SUCCEEDED, "Completed"),
+    ("succeeded although cancel was asked", job(S.CANCELLING, **CANCEL), {"outcome": Outcome.SUCCEEDED}, S.SUCCEEDED, "Completed"),
+    ("failed", running(), {"outcome": Outcome.FAILED, "reason": "UserError"}, S.FAILED, "UserError"),
+    ("cancelled", job(S.CANCELLING, **CANCEL), {"outcome": Outcome.STOPPED}, S.CANCELLED, "Cancelled"),
+    ("cancelled, and failed at the SIGTERM", job(S.CANCELLING, **CANCEL), {"outcome": Outcome.FAILED}, S.CANCELLED, "Cancelled"),
+    ("cancelled and lost", job(S.CANCELLING, **CANCEL), LOST, S.CANCELLED, "Cancelled"),
+    ("failed before the cancel", running(**CANCEL), {"outcome": Outcome.FAILED, "reason": "UserError"}, S.FAILED, "UserError"),
+    (
+        "ran too long",
+        running(spec=spec(timeouts={"run_hours": 1}), stop=Stop(StopCause.RUN_TIMEOUT)),
+        {"outcome": Outcome.STOPPED, "reason": "RunTimeout"},
+        S.FAILED,
+        "RunTimeout",
+    ),
+    ("suspended", running(**SUSPEND), STOPPED, S.SUSPENDED, "Suspended"),
+    ("suspended, and resumed meanwhile", running(), STOPPED, S.PENDING, "Resumed"),
+    ("suspended, and cancelled meanwhile", job(S.CANCELLING, **CANCEL), STOPPED, S.CANCELLED, "Cancelled"),
+    ("suspended without an answer", running(**SUSPEND), {"reason": "SuspendRequested"}, S.SUSPENDED, "Suspended"),
+    ("lost, and not relaunched", running(**SUSPEND), LOST, S.SUSPENDED, "Suspended"),
+    ("lost, budget spent, during a suspend", running(spec=TWO, failures=INFRA, **SUSPEND), LOST, S.SUSPENDED, "Suspended"),
+    ("no answer, budget spent", running(spec=TWO, failures=INFRA, **SUSPEND), {"reason": "SuspendRequested"}, S.SUSPENDED, "Suspended"),
+    ("suspended, whatever the budget", running(spec=TWO, failures=INFRA, **SUSPEND), STOPPED, S.SUSPENDED, "Suspended"),
+    ("succeeded before it was suspended", running(**SUSPEND), {"outcome": Outcome.SUCCEEDED}, S.SUCCEEDED, "Completed"),
+    ("failed before it was suspended", running(**SUSPEND), {"outcome": Outcome.FAILED, "reason": "UserError"}, S.FAILED, "UserError"),
+    ("lost", running(), LOST, S.PENDING, "GroupLost"),
+    ("lost, restarts forbidden", running(spec=spec(restart={"enabled": False})), LOST, S.FAILED, "BudgetSpent"),
+    ("suspended, restarts forbidden", running(spec=spec(restart={"enabled": False}), **SUSPEND), STOPPED, S.FAILED, "BudgetSpent"),
+    ("lost, budget spent", running(spec=TWO, failures=INFRA), LOST, S.PENDING, "GroupLost"),
+    ("lost, budget just not spent", running(spec=TWO, failures=INFRA[:2]), LOST, S.PENDING, "GroupLost"),
+    ("lost, failures outside the window", running(spec=TWO, failures=OLD), LOST, S.PENDING, "GroupLost"),
+]
+
+
+@pytest.mark.parametrize(("before", "facts", "state", "reason"), [row[1:] for row in AFTER], ids=[row[0] for row in AFTER])
+def test_a_job_continues_only_after_its_old_group_is_gone(before: Job, facts: dict[str, Any], state: S, reason: str) -> None:
+    last = attempt(A.REMOVING, ended_at=NOW - 5, **facts)
+    before = replace(before, state=S.RECOVERING if facts is LOST and before.state is S.RUNNING else before.state)
+    assert look(before, last, ABSENT, removed=False).attempt == last
+    step = look(before, last, ABSENT, removed=True)
+    assert (step.job.state, step.job.reason, step.attempt and step.attempt.state) == (state, reason, A.ENDED)
+    assert step.actions == ()
+    assert step.job.ended_at == (None if not state.final else NOW if reason in ("Cancelled", "RunTimeout") else NOW - 5)
+    assert step.job.suspended_at == (NOW if state is S.SUSPENDED else None)
+
+
+@pytest.mark.parametrize(
+    ("stalled", "reason", "failures", "pause_s"),
+    [
+        (3, "CannotStart", (), None),
+        (4, "CannotStart", (), 5),
+        (5, "StorageUnavailable", (), 10),
+        (5000, "NodeLost", (), 900),
+        (0, "NoProgress", (), 5),
+        (2, "BudgetSpent", (), 20),
+        (0, "GroupLost", INFRA, 5),
+        (0, "GroupLost", INFRA[:2], None),
+        (0, "GroupLost", OLD, None),
+    ],
+)
+def test_a_job_without_progress_waits_longer_each_time(stalled: int, reason: str, failures: Any, pause_s: float | None) -> None:
+    before = job(S.RECOVERING, stalled=stalled, spec=TWO, failures=failures)
+    lost = attempt(A.REMOVING, **LOST | {"reason": reason})
+    after = look(before, lost, ABSENT, removed=True).job
+    assert (after.state, after.reason, after.turn.retry_at) == (S.PENDING, "GroupLost", pause_s and NOW + pause_s)
+    assert ("a node is gone. The next try is on" in after.message) == bool(pause_s)
+    trial = replace(before, spec=spec(restart={"max_infrastructure": 2}, trial={"steps": 5}))
+    assert look(trial, lost, ABSENT, removed=True).job.state is (S.FAILED if pause_s else S.PENDING)
+
+
+@pytest.mark.parametrize(("left_s", "goes_on"), [(1, True), (900, True), (0, False), (3600, False)])
+def test_a_pause_ends_in_time_or_if_the_clock_jumps_back(left_s: float, goes_on: bool) -> None:
+    before = job(turn=replace(job().turn, retry_at=NOW + left_s))
+    after = look(before, attempt(A.ENDED, **LOST), None).job
+    assert (after.turn.retry_at, after.look_again_at) == ((NOW + left_s,) * 2 if goes_on else (None, NOW))
+
+
+@pytest.mark.parametrize(
+    ("best", "prior", "started", "stalled"),
+    [(10, 5, NOW, 0), (5, 5, NOW, 2), (10, None, NOW, 0), (None, None, NOW, 0), (None, None, None, 2)],
+    ids=["gained", "none gained", "first steps", "a script without steps that ran", "never ran"],
+)
+def test_losses_without_a_step_gained_are_counted(best: int | None, prior: int | None, started: float | None, stalled: int) -> None:
+    lost = attempt(prior_best_step=prior, started_at=started)
+    assert look(running(best_step=best, stalled=1), lost, GONE).job.stalled == stalled
+
+
+def test_a_vanished_group_leaves_an_incident_that_its_successor_closes() -> None:
+    step = look(running(step=6, best_step=7), attempt(), GONE)
+    (incident,) = step.incidents
+    assert (incident.cause, incident.action, incident.at, incident.last_step) == ("group_lost", "relaunch", NOW - 3, 7)
+    assert step.job.open_incidents == (incident,)
+    assert [f.cause for f in step.job.failures] == ["group_lost"]
+    trains = seen(attempt=2, started_at=NOW + 9, resumed_step=5, restored_from=Source.STORAGE, step=6, best_step=7)
+    later = look(replace(step.job, state=S.STARTING, attempt=2), attempt(number=2), trains, now=NOW + 10)
+    (closed,) = later.incidents
+    assert (closed.recovered_at, closed.resumed_step, closed.lost_steps, closed.restored_from) == (NOW + 9, 5, 2, Source.STORAGE)
+    assert closed.recovery_seconds == 9 + 3
+    assert later.job.open_incidents == ()
+
+
+def test_an_incident_closes_also_when_its_successor_trained_unseen() -> None:
+    open_incident = Incident("job-aaaaaaaaaaaa", 1, 0, NOW - 90, "group_lost", FailureClass.INFRASTRUCTURE, "gone", "relaunch", last_step=7)
+    before = job(S.STARTING, attempt=2, open_incidents=(open_incident,))
+    waits = look(before, attempt(A.PLANNED, number=2), seen(GroupPhase.WARMING, attempt=2))
+    assert waits.job.open_incidents == (open_incident,)
+    view = ended(Outcome.SUCCEEDED, attempt=2, started_at=NOW - 60, resumed_step=5)
+    step = look(before, attempt(A.PLANNED, number=2), view)
+    (closed,) = step.incidents
+    assert (step.job.open_incidents, closed.attempt, closed.recovered_at, closed.lost_steps) == ((), 1, NOW - 60, 2)
+
+
+def test_earlier_losses_and_planned_stops_do_not_fail_a_job_that_made_progress() -> None:
+    before = running(attempt=4, best_step=9000, stalled=3)
+    trained = attempt(number=4, prior_best_step=10)
+    down = record_takedown(before, trained, NOW)
+    assert down is not None
+    again = look(down.job, down.attempt, ABSENT, removed=True)
+    assert (again.job.state, again.job.stalled) == (S.PENDING, 0)
+    idle = attempt(A.REMOVING, number=5, prior_best_step=9000, outcome=Outcome.LOST, reason="SuspendRequested")
+    rests = look(running(**SUSPEND | {"attempt": 5}, best_step=9000, stalled=3), idle, ABSENT, removed=True)
+    assert (rests.job.state, rests.job.stalled) == (S.SUSPENDED, 3)
+
+
+def test_a_group_that_vanishes_in_a_recovery_leaves_the_record_of_the_failure_as_it_was() -> None:
+    failure = Incident("job-aaaaaaaaaaaa", 1, 2, NOW - 9, "exception", FailureClass.USER, "it raised", "restart_in_place", excerpt="why")
+    step = look(running(open_incidents=(failure,)), attempt(generation=2), GONE)
+    (lost,) = step.incidents
+    assert (lost.cause, lost.generation) == ("group_lost", 3)
+    assert step.job.open_incidents == (failure, lost)
+
+
+@pytest.mark.parametrize(("before", "last"), [(running(best_step=40), attempt()), (job(S.STARTING, attempt=1), attempt(A.PLANNED))])
+def test_a_cluster_that_is_ended_on_purpose_costs_a_job_nothing(before: Job, last: Attempt) -> None:
+    step = record_takedown(before, last, NOW)
+    assert step is not None
+    assert short(step) == (S.RECOVERING, "TakenDown", A.REMOVING)
+    again = look(step.job, step.attempt, ABSENT, removed=True)
+    assert short(again) == (S.PENDING, "Resumed", A.ENDED)
+    assert (again.job.failures, again.job.open_incidents, again.job.stalled, step.incidents) == ((), (), 0, ())
+
+
+@pytest.mark.parametrize(
+    ("before", "last"),
+    [(job(S.PENDING), None), (ASKED, attempt(A.ENDING)), (RUNNING, attempt(A.REMOVING))],
+)
+def test_a_job_that_is_not_running_is_not_taken_down(before: Job, last: Attempt | None) -> None:
+    assert record_takedown(before, last, NOW) is None
+
+
+@pytest.mark.parametrize(("all_ranks_ended", "reason"), [(True, "Resumed"), (False, "NotRemoved")])
+def test_after_down_a_job_waits_only_if_old_ranks_may_run(all_ranks_ended: bool, reason: str) -> None:
+    last = attempt(A.REMOVING, outcome=Outcome.STOPPED, reason="TakenDown")
+    last = replace(last, intake=replace(last.intake, all_ranks_ended=all_ranks_ended))
+    before = replace(running(), state=S.RECOVERING, stop=Stop(StopCause.TAKEDOWN), spec=spec(resources={"nodes": 2}))
+    new_ray = replace(ABSENT, absence=GroupAbsence(AbsenceKind.RAY))
+    assert decide_job(before, last, new_ray, True, NOW, ROOTS).job.reason == reason
+
+
+def test_a_step_is_what_the_restored_state_has_until_there_is_a_newer_one() -> None:
+    before, now_at = running(step=150, best_step=160), attempt(A.ACTIVE)
+    restored = look(before, now_at, seen(GroupPhase.RECOVERING, step=None, resumed_step=100, best_step=160)).job
+    assert (restored.step, restored.best_step) == (100, 160)
+    assert look(before, now_at, seen(GroupPhase.WARMING, step=None, resumed_step=None)).job.step == 150
+
+
+def test_what_a_lost_attempt_had_not_recovered_from_is_closed_with_it() -> None:
+    killed = Incident("job-aaaaaaaaaaaa", 1, 0, NOW - 5, "signal", FailureClass.INFRASTRUCTURE, "killed", "restart_in_place", last_step=7)
+    recovers = look(running(), attempt(), seen(GroupPhase.RECOVERING, generation=1, incidents=(killed,)))
+    assert recovers.job.open_incidents == (killed,)
+    lost = look(recovers.job, attempt(generation=1), GONE)
+    assert [i.cause for i in lost.job.open_incidents] == ["signal", "group_lost"]
+    trains = seen(attempt=2, started_at=NOW + 9, resumed_step=5)
+    later = look(replace(lost.job, state=S.STARTING, attempt=2), attempt(number=2), trains, now=NOW + 10)
+    assert [(i.cause, i.recovered_at) for i in later.incidents] == [("signal", NOW + 9), ("group_lost", NOW + 9)]
+    assert later.job.open_incidents == ()
+
+
+def test_a_run_ends_after_run_hours() -> None:
+    limited = running(spec=spec(timeouts={"run_hours": 1.0}), started_at=NOW - 3600)
+    assert look(limited, attempt(), seen(), now=NOW - 1).job.look_again_at == NOW
+    step = look(limited, attempt(), seen())
+    assert step.attempt is not None
+    assert (step.attempt.state, step.job.reason, short(step)[3:]) == (A.ENDING, "RunTimeout", (END,))
+    step = look(step.job, step.attempt, ended(Outcome.STOPPED, message="ended on request"))
+    assert step.attempt is not None
+    assert (step.attempt.state, step.attempt.reason) == (A.REMOVING, "RunTimeout")
+    step = look(step.job, step.attempt, ABSENT, removed=True)
+    assert (step.job.state, step.job.reason) == (S.FAILED, "RunTimeout")
+    assert step.job.message == "ran longer than timeouts.run_hours = 1"
+    waits = look(replace(limited, state=S.PENDING), attempt(A.ENDED), None)
+    assert (waits.job.state, waits.job.reason) == (S.FAILED, "RunTimeout")
+
+
+@pytest.mark.parametrize(
+    ("last", "view"), [(attempt(A.PLANNED), SILENT), (attempt(A.PLANNED), ABSENT), (attempt(), seen(GroupPhase.PLACING))]
+)
+def test_a_group_that_never_gets_ready_is_placed_again(last: Attempt, view: GroupView) -> None:
+    limit_s = 600 + START_MARGIN_S
+    assert look(job(S.STARTING, attempt=1), last, replace(view, in_state_s=limit_s - 1)).job.state is S.STARTING
+    step = look(job(S.STARTING, attempt=1), last, replace(view, in_state_s=limit_s))
+    assert short(step) == (S.RECOVERING, "GroupLost", A.REMOVING, REMOVE)
+    assert step.attempt is not None
+    assert step.attempt.reason == "StartTimeout"
+    assert [f.cause for f in step.job.failures] == ["start_timeout"]
+
+
+def test_a_report_is_taken_in_once() -> None:
+    checkpoint = CheckpointRecord("job-aaaaaaaaaaaa", 1, 3, 40, "/c/40", 1, 1, 1, NOW, 0.1)
+    incident = Incident("job-aaaaaaaaaaaa", 1, 2, NOW, "signal", FailureClass.INFRASTRUCTURE, "killed", "restart_in_place")
+    view = seen(
+        generation=3, step=41, best_step=44, metrics={"loss": 0.5}, failures=INFRA[:1], incidents=(incident,), checkpoints=(checkpoint,),
+        events=(GroupEvent(1, NOW, "Failure", "rank 1 was killed", 2, 1),), pruned=("/c/10",), started_at=NOW - 30,
+    )  # fmt: skip
+    step = look(running(best_step=43, failures=INFRA[1:2]), attempt(), view)
+    assert (step.job.step, step.job.best_step, step.job.generation, step.job.restarts) == (41, 44, 3, 3)
+    assert step.job.metrics == {"loss": 0.5}
+    assert step.job.failures == (INFRA[1], INFRA[0])
+    assert (step.incidents, step.checkpoints, step.pruned) == ((incident,), (checkpoint,), ("/c/10",))
+    assert [(e.source, e.source_seq, e.rank) for e in step.events] == [("attempt-1", 1, 1)]
+    assert not look(step.job, step.attempt, view).changed
+
+
+def test_an_outcome_counts_whatever_its_version() -> None:
+    view = ended(Outcome.SUCCEEDED, version=2, best_step=50)
+    step = look(running(best_step=40), attempt(report_version=9), view)
+    assert (step.job.best_step, step.attempt and step.attempt.state) == (50, A.REMOVING)
+
+
+def test_a_new_attempt_continues_the_counts() -> None:
+    before = job(attempt=1, generation=4, best_step=30, failures=INFRA, spec=spec(bundle="a" * 64, timeouts={"hang_s": 9, "silence_s": 7}))
+    step = place_job(before, attempt(A.ENDED), JobPlacement((NodePlace(0, "n7"),)), NOW, ROOTS)
+    assert short(step) == (S.STARTING, "Placed", A.PLANNED, "create")
+    (create,) = step.actions
+    assert isinstance(create, CreateGroup)
+    made = create.spec
+    assert (made.attempt, made.first_generation, made.prior_failures, made.prior_best_step) == (2, 5, INFRA, 30)
+    assert (made.storage_url, made.bundle_url, made.timeouts.hang_s, made.timeouts.silence_s) == (
+        f"/storage/jobs/{before.id}",
+        f"/storage/bundles/{'a' * 64}.zip",
+        9,
+        7,
+    )
+
+
+def test_two_attempts_at_once_are_impossible() -> None:
+    with pytest.raises(AssertionError, match="has not ended"):
+        place_job(job(attempt=1), attempt(A.REMOVING), JobPlacement(()), NOW, ROOTS)
+
+
+def test_a_failed_removal_is_reported_only_for_an_active_job() -> None:
+    last = attempt(A.REMOVING, outcome=Outcome.SUCCEEDED)
+    step = decide_job(running(), last, ABSENT, False, NOW, ROOTS, "node n1 did not sweep in time")
+    assert short(step) == (S.RUNNING, "NotRemoved", *LEAVES)
+    assert "cannot be removed yet: node n1 did not sweep in time" in step.job.message
+    assert not decide_job(step.job, last, ABSENT, False, NOW, ROOTS, "node n1 did not sweep in time").changed
+    final = job(S.FAILED, attempt=1)
+    assert decide_job(final, last, ABSENT, False, NOW, ROOTS, "node n1 did not sweep in time").job == final
+    assert look(step.job, last, ABSENT, removed=True).job.state is S.SUCCEEDED
+
+
+def test_a_final_job_stays_as_it_is() -> None:
+    for state in (S.SUCCEEDED, S.FAILED, S.CANCELLED):
+        step = look(job(state, stop=Stop(StopCause.CANCEL)), attempt(A.ENDED), None)
+        assert not step.changed
+        step = look(job(state), attempt(A.REMOVING), ABSENT, removed=True)
+        assert (step.job.state, step.attempt and step.attempt.state) == (state, A.ENDED)
+
+
+def test_each_budget_reports_its_own_failures() -> None:
+    kinds = [FailureClass.USER, FailureClass.INFRASTRUCTURE, FailureClass.UNKNOWN, FailureClass.OUT_OF_MEMORY]
+    failures = (*(Failure(NOW - 60, k, "x", "x", 1) for k in kinds), Failure(NOW - 90_000, FailureClass.USER, "x", "old", 1))
+    reported = count_budget_use(job(failures=failures, spec=spec(restart={"max_user_errors": 2, "max_infrastructure": 9})), NOW)
+    assert reported == {
+        FailureClass.USER: (1, 2),
+        FailureClass.OUT_OF_MEMORY: (1, 3),
+        FailureClass.DISK_FULL: (0, 3),
+        FailureClass.INFRASTRUCTURE: (2, 9),
+    }
+
+
+def test_success_criteria_reach_the_group() -> None:
+    asked = spec(success={"steps": 500, "files": ["out.pt"]}, restart={"stop_on_nan": True})
+    made = build_group_spec(job(attempt=1, spec=asked), attempt(), ROOTS)
+    assert (made.success, made.restart.stop_on_nan) == (Success(500, ("out.pt",)), True)
+
+
+def test_a_run_that_has_finished_is_not_over_its_time() -> None:
+    finished = RankReport(0, 0, "n1", 0, 0, 71, RankState.EXITED, exit_code=0)
+    limited = running(spec=spec(timeouts={"run_hours": 1.0}), started_at=NOW - 3601)
+    step = look(limited, attempt(report_version=4), seen(ranks=(finished,)))
+    assert (step.job.state, step.attempt and step.attempt.state, step.actions) == (S.RUNNING, A.ACTIVE, ())

@@ -1,0 +1,52 @@
+"""What `keepstep job set` may change in an active job, and who may do it."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from orchestrator.accounts.model.permissions import UserRole
+from orchestrator.accounts.principal import Principal
+from orchestrator.errors import ForbiddenError
+from orchestrator.jobs.spec.errors import InvalidSpecError
+from tests.orchestrator.jobs.loop.conftest import Lab
+from tests.orchestrator.make import spec
+
+SECRETS = {"TOKEN": "old-value", "OTHER": "kept-value"}
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [
+        {"priority": 101},
+        {"restart.max_user_errors": -1},
+        {"resources.nodes": 2},
+        {"restart": {"stop_on_nan": True}},
+        {"secrets.TOKEN": None},
+        {"secrets.TOKEN": ["hush"]},
+        {"secrets.hush": "hush"},
+    ],
+)
+def test_refusals_quote_no_secret(lab: Lab, changes: dict[str, Any]) -> None:
+    job, _ = lab.submission.submit(spec(secrets=SECRETS), None, "")
+    with pytest.raises(InvalidSpecError) as refusal:
+        lab.service.change(job.id, changes)
+    assert "hush" not in str(refusal.value)
+
+
+def test_a_colleague_changes_the_priority_but_no_secret(lab: Lab) -> None:
+    job, _ = lab.submission.submit(spec(secrets=SECRETS), None, "")
+    audited: dict[str, str] = {}
+    colleague = lab.service.acting_for(Principal("sam", "sam", UserRole.SUBMITTER, frozenset({"default"}), facts=audited))
+    assert colleague.change(job.id, {"priority": 70}).spec.priority == 70
+    assert audited["detail"].endswith("set priority to 70")
+    with pytest.raises(ForbiddenError, match="or an admin"):
+        colleague.change(job.id, {"secrets.TOKEN": "new-value"})
+
+
+def test_a_job_starts_with_its_changed_secret(lab: Lab) -> None:
+    job, _ = lab.submission.submit(spec(command=["train", "40"], secrets=SECRETS), None, "")
+    lab.service.change(job.id, {"secrets.TOKEN": "new-value"})
+    lab.until(job, lambda now: now.step)
+    assert list(lab.cluster.secrets.values()) == [SECRETS | {"TOKEN": "new-value"}]

@@ -1,0 +1,217 @@
+"""Cancel, suspend, resume, delete and drill, over the real store and a simulated cluster without faults."""
+
+from __future__ import annotations
+
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from orchestrator.accounts.model.permissions import Permission, UserRole
+from orchestrator.accounts.principal import Principal
+from orchestrator.errors import ForbiddenError, Unavailable
+from orchestrator.jobs.model.actions import JobUpdate
+from orchestrator.jobs.model.entities import JobEvent
+from orchestrator.jobs.model.states import JobState
+from orchestrator.jobs.model.stops import Stop, StopCause
+from orchestrator.jobs.rules.lifecycle.allowed_requests import TABLE, EffectiveState, JobVerb, VerbEffect
+from tests.orchestrator.control_plane import Place
+from tests.orchestrator.jobs.service.outcomes import error_code
+from workers.contract.messages import CheckpointRecord
+
+
+def test_cancel_is_idempotent_and_stops_at_final_jobs(place: Place) -> None:
+    job = place.submit()
+    with ThreadPoolExecutor(10) as pool:
+        answers = list(pool.map(lambda _: place.service.cancel(job.id, 3.0), range(10)))
+    assert {answer.stop for answer in answers} == {Stop(StopCause.CANCEL, grace_s=3.0)}
+    place.look()
+    assert place.service.cancel(job.id).state is JobState.CANCELLED
+    assert [e.reason for e in place.store.events(job.id, 200, None)[0]].count("CancelRequested") == 1
+    done = place.submit()
+    place.look(40)
+    assert error_code(place.service.cancel, done.id) == "job_is_final"
+    assert error_code(place.service.cancel, "job-zzzzzzzzzzzz") == "job_not_found"
+
+
+def test_an_event_is_saved_however_often_its_job_changes(place: Place, monkeypatch: pytest.MonkeyPatch) -> None:
+    outdated = place.submit()
+    place.service.suspend(outdated.id)
+    with monkeypatch.context() as patch:
+        patch.setattr(place.service, "job", lambda _: outdated)  # as if the job changed after each read
+        place.service.add_event(outdated, JobEvent(outdated.id, 1.0, "Noted", "something happened"))
+    assert place.store.events(outdated.id, 200, None)[0][-1].reason == "Noted"
+    assert place.service.job(outdated.id).stop_cause is StopCause.SUSPEND
+
+
+def test_an_event_of_a_deleted_job_is_refused(place: Place) -> None:
+    job = place.submit()
+    place.store.delete_job(job.id)
+    assert error_code(place.service.add_event, job, JobEvent(job.id, 1.0, "Noted", "something happened")) == "job_not_found"
+
+
+def test_a_second_cancel_may_only_shorten_the_grace(place: Place) -> None:
+    job = place.submit(timeouts={"grace_s": 60})
+    place.look(8)
+    (group,) = place.cluster.groups.values()
+    for asked, kept, used in [(None, None, 60), (60, None, 60), (90, None, 60), (40, 40, 40), (None, 40, 40), (50, 40, 40), (5, 5, 5)]:
+        assert place.service.cancel(job.id, asked).stop.grace_s == kept
+        place.loop.once()
+        assert group.grace_s == used
+    messages = [e.message for e in place.store.events(job.id, 200, None)[0] if e.message.startswith("KeepStep ")]
+    assert messages == ["KeepStep cancelled the job", *(f"KeepStep shortened the grace period to {s} s" for s in (40, 5))]
+
+
+@pytest.mark.slow
+def test_suspend_and_resume_are_idempotent_and_lose_no_step(place: Place) -> None:
+    job = place.submit(command=["train", "60"], timeouts={"grace_s": 2})
+    place.look(8)
+    first, second = place.service.suspend(job.id), place.service.suspend(job.id)
+    assert (first.stop, first.state, second) == (Stop(StopCause.SUSPEND), JobState.RUNNING, first)
+    place.look(1)
+    assert (place.service.job(job.id).state, place.service.job(job.id).reason) == (JobState.RUNNING, "SuspendRequested")
+    place.look(12)
+    rests = place.service.job(job.id)
+    assert (rests.state, rests.reason, place.cluster.groups) == (JobState.SUSPENDED, "Suspended", {})
+    assert (rests.checkpoint_step, rests.failures, rests.saving) == (rests.best_step, (), None)
+    assert place.store.checkpoints(job.id, 9, None)[0][0].step == rests.best_step
+    assert f"the checkpoint of step {rests.best_step}, its last step" in rests.message
+    place.look(30)
+    assert place.service.job(job.id) == rests
+    assert place.service.resume(job.id) == place.service.resume(job.id)
+    place.look(80)
+    ended = place.service.job(job.id)
+    assert (ended.state, ended.attempt, ended.best_step, ended.failures) == (JobState.SUCCEEDED, 2, 60, ())
+    events = place.store.events(job.id, 200, None)[0]
+    assert [e.reason for e in events if e.message.startswith("KeepStep ")] == ["SuspendRequested", "ResumeRequested"]
+    assert f"resuming from the checkpoint of step {rests.best_step}" in [e.message for e in events]
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("looks", range(14))
+def test_a_job_can_suspend_and_resume_at_any_moment(place: Place, looks: int) -> None:
+    job = place.submit(command=["train", "30"], timeouts={"grace_s": 2})
+    place.look(looks, seconds=0.7)
+    place.service.suspend(job.id)
+    place.look(15)
+    rests = place.service.job(job.id)
+    assert (rests.state, place.cluster.groups) == (JobState.SUSPENDED, {})
+    place.service.resume(job.id)
+    place.look(70)
+    assert place.service.job(job.id).state is JobState.SUCCEEDED
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("looks", range(8))
+def test_resume_while_it_is_being_suspended_makes_no_second_group(place: Place, looks: int) -> None:
+    job = place.submit(command=["train", "60"], timeouts={"grace_s": 4})
+    place.look(8)
+    place.service.suspend(job.id)
+    place.look(looks)
+    place.service.resume(job.id)
+    for _ in range(80):
+        place.look()
+        assert len(place.cluster.groups) <= 1
+    ended = place.service.job(job.id)
+    assert (ended.state, ended.attempt) == (JobState.SUCCEEDED, 1 if looks == 0 else 2)
+
+
+STANDING = {
+    EffectiveState.PENDING: (JobState.PENDING, None),
+    EffectiveState.ACTIVE: (JobState.RUNNING, None),
+    EffectiveState.SUSPENDING: (JobState.RUNNING, Stop(StopCause.SUSPEND)),
+    EffectiveState.SUSPENDED: (JobState.SUSPENDED, Stop(StopCause.SUSPEND)),
+    EffectiveState.CANCELLING: (JobState.CANCELLING, Stop(StopCause.CANCEL)),
+    EffectiveState.ENDED: (JobState.FAILED, None),
+    EffectiveState.CANCELLED: (JobState.CANCELLED, Stop(StopCause.CANCEL)),
+}
+
+
+@pytest.mark.parametrize(("verb", "at"), [(verb, at) for verb in TABLE for at in EffectiveState])
+def test_every_verb_does_what_its_table_says(place: Place, verb: JobVerb, at: EffectiveState) -> None:
+    state, stop = STANDING[at]
+    job = place.submit()
+    known = place.store.save_intent(replace(job, stop=stop), JobEvent(job.id, 1.0, "Wanted", "so it was"))
+    place.store.save_update(JobUpdate(replace(known, state=state, ended_at=1.0 if state.final else None), None), place.lease.require())
+    before, said = place.service.job(job.id), TABLE[verb][at]
+    service = {JobVerb.RETRY: place.submission, JobVerb.DELETE: place.deletion}.get(verb, place.service)
+    if not isinstance(said, VerbEffect):
+        assert error_code(getattr(service, verb), job.id) == said
+        assert place.service.job(job.id) == before
+        return
+    getattr(service, verb)(job.id)
+    if verb is JobVerb.RETRY:
+        assert place.service.job(job.id) == before
+        assert {j.parent for j in place.store.jobs(None, {}, 9, None)[0]} == {job.id, None}
+    elif verb is JobVerb.DELETE:
+        assert error_code(place.service.job, job.id) == "job_not_found"
+    else:
+        assert (place.service.job(job.id) == before) == (said is VerbEffect.ALREADY)
+
+
+@pytest.mark.slow
+def test_only_an_ended_job_that_keeps_nothing_pinned_is_deleted(place: Place, tmp_path: Path) -> None:
+    other, job = place.submit(), place.submit()
+    folder = tmp_path / "jobs" / job.id
+    (folder / "checkpoints").mkdir(parents=True)
+    assert error_code(place.deletion.delete, job.id) == "job_not_final"
+    assert error_code(place.deletion.delete, "a") == "id_needed"
+    place.look(40)
+    record = CheckpointRecord(job.id, 1, 0, 20, str(folder / "checkpoints/x"), 1, 1, 1, 1.0, 1.0)
+    known = place.service.job(job.id)
+    place.store.save_update(JobUpdate(known, None, checkpoints=(record,)), place.lease.require())
+    place.store.save_pin(job.id, record.url, 1.0)
+    assert error_code(place.deletion.delete, job.id) == "checkpoint_pinned"
+    assert folder.exists()
+    place.store.save_pin(job.id, record.url, None)
+    place.deletion.delete(job.id)
+    assert not folder.exists()
+    assert error_code(place.service.job, job.id) == "job_not_found"
+    assert error_code(place.deletion.delete, job.id) == "job_not_found"
+    assert place.store.events(job.id, 50, None)[0] == []
+    assert place.service.job(other.id).state is JobState.SUCCEEDED
+
+
+def test_a_job_whose_folder_cannot_be_removed_is_kept(place: Place, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    job = place.submit()
+    place.look(40)
+    (tmp_path / "jobs" / job.id).mkdir(parents=True)
+    with monkeypatch.context() as patched:
+        patched.setattr("os.rmdir", lambda *_, **__: None)
+        with pytest.raises(Unavailable, match="cannot be removed"):
+            place.deletion.delete(job.id)
+    assert place.service.job(job.id).id == job.id
+    place.deletion.delete(job.id)
+    assert error_code(place.service.job, job.id) == "job_not_found"
+
+
+@pytest.mark.parametrize("looks", range(12))
+def test_cancel_at_any_moment_leaves_nothing(place: Place, looks: int) -> None:
+    job = place.submit(timeouts={"grace_s": 2})
+    place.look(looks, seconds=0.7)
+    place.service.cancel(job.id)
+    place.look(15)
+    assert place.service.job(job.id).state is JobState.CANCELLED
+    assert place.cluster.groups == {}
+
+
+def test_the_drill_gpu_needs_the_right_to_drain_and_is_stored(place: Place) -> None:
+    job = place.submit()
+    place.look(8)
+    submitter = Principal("ann", "ann", UserRole.SUBMITTER, frozenset({job.project}), Permission.RUN)
+    with pytest.raises(ForbiddenError):
+        place.drills.acting_for(submitter).drill(job.id, "gpu", 0)
+    place.drills.acting_for(replace(submitter, role=UserRole.OPERATOR)).drill(job.id, "gpu", 0)
+    assert [view.jobs for view in place.node_service.nodes() if view.record.drill_at] == [[job.id]]
+    assert error_code(place.drills.drill, job.id, "gpu", 0) == "drill_not_possible"
+
+
+def test_drills_need_a_running_job_and_a_valid_rank(place: Place) -> None:
+    job = place.submit()
+    assert error_code(place.drills.drill, job.id, "kill", 0) == "job_not_running"
+    place.look(8)
+    assert place.service.job(job.id).state is JobState.RUNNING
+    assert error_code(place.drills.drill, job.id, "kill", 1) == "rank_out_of_range"
+    assert place.drills.drill(job.id, "kill", 0) == "kill: rank 0"
+    assert error_code(place.drills.drill, job.id, "kill", 0) == "drill_not_possible"

@@ -1,0 +1,107 @@
+"""Which fields of a spec a retry may change, and to which values. Bad changes get the same errors as a new spec."""
+
+from __future__ import annotations
+
+from typing import Any, get_args, get_origin
+
+import pytest
+
+from keepstep.cli.spec_overrides import TEXT_FIELDS
+from orchestrator.jobs.spec.changes import with_changes
+from orchestrator.jobs.spec.errors import InvalidSpecError, section_model
+from orchestrator.jobs.spec.job_spec import JobSpec, split_secret_values
+
+BEFORE: dict[str, Any] = {
+    "name": "a",
+    "framework": "pytorch",
+    "command": ["python", "train.py"],
+    "env": {"LR": "1e-3", "OLD": "x"},
+    "labels": {"team.sub": "vision"},
+    "secrets": {"TOKEN": "hunter2"},
+    "checkpoint": {"every_steps": 100, "keep_last": 5},
+}
+
+
+def after(**expected: Any) -> JobSpec:
+    return split_secret_values(JobSpec.model_validate({**BEFORE, **expected}))[0]
+
+
+def changed(changes: dict[str, Any]) -> JobSpec:
+    return split_secret_values(with_changes(after(), changes))[0]
+
+
+@pytest.mark.parametrize(
+    ("changes", "expected"),
+    [
+        ({}, {}),
+        ({"priority": 7}, {"priority": 7}),
+        ({"env.LR": "1e-4"}, {"env": {"LR": "1e-4", "OLD": "x"}}),
+        ({"env": {"LR": "1e-4"}}, {"env": {"LR": "1e-4", "OLD": "x"}}),
+        ({"env.OLD": None, "env.NEW": ""}, {"env": {"LR": "1e-3", "NEW": ""}}),
+        ({"checkpoint.every_steps": None}, {"checkpoint": {"every_steps": None, "keep_last": 5}}),
+        ({"checkpoint": {"every_steps": 7}}, {"checkpoint": {"every_steps": 7, "keep_last": 5}}),
+        ({"labels.team.sub": "audio", "labels.a.b.c": "1"}, {"labels": {"team.sub": "audio", "a.b.c": "1"}}),
+        ({"labels": {"team.sub": None}}, {"labels": {}}),
+        ({"command": ["python", "other.py"]}, {"command": ["python", "other.py"]}),
+        ({"secrets.NEW": "abc"}, {"secrets": {"TOKEN": "x", "NEW": "x"}}),
+        ({"secrets.TOKEN": None}, {"secrets": {}}),
+        ({"framework": "plain"}, {"framework": "plain"}),
+    ],
+)
+def test_a_change_touches_what_it_names_only(changes: dict[str, Any], expected: dict[str, Any]) -> None:
+    assert changed(changes) == after(**expected)
+
+
+@pytest.mark.parametrize(
+    ("changes", "field", "says"),
+    [
+        ({"checkpoint.every_step": 5}, "checkpoint.every_step", "unknown field; did you mean `every_steps`?"),
+        ({"resources.nodes.x": 5}, "resources.nodes.x", "nodes is not a mapping"),
+        ({"gpus": 8}, "gpus", "did you mean `resources.gpus_per_node`?"),
+        ({"resources.memory": 8}, "resources.memory", "did you mean `memory_gb`?"),
+        ({"lr": 5}, "lr", "unknown field; known here: name"),
+        ({"lr.x": 5}, "lr", "unknown field"),
+        ({"": 5}, "", "unknown field"),
+        ({"name.x": 5}, "name.x", "name is not a mapping"),
+        ({"resources.nodes": 0}, "resources.nodes", "1 to 1024"),
+        ({"resources.nodes": "2"}, "resources.nodes", "must be a whole number"),
+        ({"resources": None}, "resources", "must be a mapping"),
+        ({"env.LR": True}, "env.LR", "must be a string"),
+        ({"env.RANK": "1"}, "env.RANK", "is set by KeepStep"),
+        ({"env.LOST": None}, "env.LOST", "does not exist, so it cannot be removed"),
+        ({"env.TOKEN": "x"}, "secrets", "TOKEN: also in env"),
+        ({"env.LR": "1", "env": {"LR": "2"}}, "env.LR", "is changed twice"),
+        ({"start_from.step": 5}, "start_from", "choose it with `step`"),
+        ({"working_dir": "."}, "working_dir", "which uploads the folder"),
+    ],
+)
+def test_a_bad_change_gets_the_same_error_as_a_new_spec(changes: dict[str, Any], field: str, says: str) -> None:
+    with pytest.raises(InvalidSpecError) as caught:
+        changed(changes)
+    assert [problem.field for problem in caught.value.problems] == [field]
+    assert says in caught.value.problems[0].message
+
+
+def test_the_value_of_a_secret_is_in_no_error() -> None:
+    with pytest.raises(InvalidSpecError) as caught:
+        changed({"secrets.NEW": ["hunter2"]})
+    assert "hunter2" not in str(caught.value)
+
+
+def test_the_command_line_knows_which_fields_take_text() -> None:
+    fields = dict(JobSpec.model_fields)
+    for name, info in JobSpec.model_fields.items():
+        fields |= {f"{name}.{inner}": one for inner, one in getattr(section_model(info), "model_fields", {}).items()}
+    kinds: dict[str, type] = {"working_dir": str}
+    for name, info in fields.items():
+        if get_origin(info.annotation) in (tuple, dict):
+            kinds[name] = list if get_origin(info.annotation) is tuple else dict
+        elif str in (info.annotation, *get_args(info.annotation)):
+            kinds[name] = str
+    assert kinds == TEXT_FIELDS
+
+
+def test_processes_per_node_follow_changed_roles() -> None:
+    fields = {"name": "a", "command": ["a"], "framework": "tensorflow", "strategy": "parameter_server", "roles": {"worker": 2}}
+    changed = with_changes(JobSpec.model_validate(fields), {"roles.worker": 4, "resources.nodes": 2})
+    assert changed.resources.processes_per_node == 3

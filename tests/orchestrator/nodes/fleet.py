@@ -1,0 +1,95 @@
+"""Nodes whose records go through the pure rules, pass by pass."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+from typing import Any
+
+from orchestrator.jobs.model.entities import Job
+from orchestrator.nodes.model.records import ClusterAlarms, NodeChange, NodeEventRecord, NodeRecord
+from orchestrator.nodes.rules.advice import NodeAdvice, explain_node
+from orchestrator.nodes.rules.plan import NodePlan, NodePlanInput, plan_nodes
+from tests.orchestrator.make import NOW, node
+from workers.contract.health import CheckResult, CheckStatus, Condition, ConditionStatus, HealthAction, HealthReport, Severity
+from workers.contract.messages import FailureClass, FollowUp, Incident
+
+PASSED, FAILED, UNKNOWN = ((CheckResult("memory", CheckStatus(status), "copied 16 MB"),) for status in ("passed", "failed", "unknown"))
+
+
+def fault(action: str = "drain", kind: str = "XidFatal") -> Condition:
+    message, remedy = "GPU 0 fell off the bus.", "Reboot the node."
+    return Condition(kind, "GPU 0", ConditionStatus.TRUE, "Xid79", message, NOW, Severity.CRITICAL, HealthAction(action), remedy, "", True)
+
+
+def fatal_fault(**changes: Any) -> Condition:
+    return replace(fault(), is_fatal=True, **changes)
+
+
+def failure(job: str = "job-a", **changes: Any) -> Incident:
+    crash = Incident(job, 1, 0, NOW, "signal", FailureClass.INFRASTRUCTURE, "it crashed", FollowUp.RESTART, blamed_node="n0")
+    return replace(crash, **changes)
+
+
+class Fleet:
+    """Nodes n0, n1, ... that have just passed their first check."""
+
+    def __init__(self, size: int = 3, gpus: int = 0) -> None:
+        self.now, self.alarms, self.busy = NOW, ClusterAlarms(), set[str]()
+        self.nodes = {f"n{n}": node(f"n{n}", gpus=gpus) for n in range(size)}
+        self.reports = dict.fromkeys(self.nodes, HealthReport((), "", NOW))
+        self.records: dict[str, NodeRecord] = {}
+        self.events: list[NodeEventRecord] = []
+        self.incidents: list[Incident] = []
+        self.jobs: list[Job] = []
+        self.look()
+        self.look(checked=dict.fromkeys(self.nodes, PASSED))
+        self.events.clear()
+
+    @property
+    def n0(self) -> NodeRecord:
+        return self.records["n0"]
+
+    @property
+    def advice(self) -> NodeAdvice:
+        return explain_node(self.n0, "n0" in self.busy, self.alarms, self.now)
+
+    @property
+    def reasons(self) -> list[str]:
+        return [event.reason for event in self.events]
+
+    @property
+    def cordoned(self) -> list[str]:
+        return [name for name, record in self.records.items() if record.cordon]
+
+    def look(self, seconds: float = 1, **news: Any) -> NodePlan:
+        """Every pass gets all incidents again, like the first pass of a new server."""
+        self.now += seconds
+        incidents = list(enumerate(self.incidents, 1))
+        news["jobs"] = self.jobs
+        plan = plan_nodes(
+            NodePlanInput(self.records, [*self.nodes.values()], self.alarms, self.busy, self.reports, incidents, **news), self.now
+        )
+        self.records |= {change.record.name: change.record for change in plan.changes}
+        self.records = {name: record for name, record in self.records.items() if record not in plan.forget}
+        self.alarms = replace(self.alarms, **plan.alarms)
+        self.events += plan.all_events
+        return plan
+
+    def report(self, *conditions: Condition, name: str = "n0", settled: bool = True) -> None:
+        self.reports[name] = HealthReport(conditions, "", self.now, settled=settled)
+        self.look()
+
+    def blame(self, *jobs: str, **changes: Any) -> None:
+        self.incidents += [failure(job, at=self.now, **changes) for job in jobs]
+        self.look()
+
+    def checked(self, results: tuple[CheckResult, ...]) -> None:
+        self.look(checked={"n0": results})
+
+    def ask(self, verb: Callable[..., None], *arguments: Any) -> None:
+        change = NodeChange(self.n0, self.now, "ann")
+        verb(change, "new fan", *arguments)
+        self.records["n0"] = change.record
+        self.events += change.events
+        self.look()

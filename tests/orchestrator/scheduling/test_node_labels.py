@@ -1,0 +1,176 @@
+"""GPU types, node labels and same_label: who starts where, when, and why the others wait."""
+
+from __future__ import annotations
+
+import random
+from itertools import combinations
+from typing import Any
+
+import pytest
+from pydantic import ValidationError
+
+from orchestrator.jobs.model.entities import ClusterView, Job
+from orchestrator.jobs.spec.errors import list_field_errors
+from orchestrator.jobs.spec.job_spec import JobSpec, dump_spec
+from orchestrator.nodes.model.labels import RAY_GPU_TYPE, matches_gpu_type
+from orchestrator.nodes.model.node import DesiredNodeState, Node
+from orchestrator.scheduling.model.outcomes import JobPlacement
+from orchestrator.scheduling.rules.node_capacity import list_node_capacities
+from orchestrator.scheduling.rules.queue import decide_queue
+from tests.orchestrator.decisions import answers_on
+from tests.orchestrator.make import NOW, job, node, spec
+
+
+@pytest.mark.parametrize(
+    ("wanted", "reported", "matches"),
+    [
+        ("H100", "H100", True),
+        ("h100", "NVIDIA H100 80GB HBM3", True),
+        ("NVIDIA H100", "H100", True),
+        ("A100-80GB", "NVIDIA A100-SXM4-80GB", True),
+        ("V100", "Tesla V100-SXM2-16GB", True),
+        ("rtx4090", "GeForce-RTX-4090", True),
+        ("MI300X", "AMD-Instinct-MI300X-OAM", True),
+        ("A100-80GB", "NVIDIA A100-SXM4-40GB", False),
+        ("A100-80GB", "A100", False),
+        ("A10", "A100", False),
+        ("A100", "A10", False),
+        ("A10", "A10G", False),
+        ("L4", "L40S", False),
+        ("H200", "GH200", False),
+        ("NVIDIA", "AMD-Instinct-MI300X-OAM", False),
+        ("H100", "", False),
+    ],
+)
+def test_a_name_matches_whole_words(wanted: str, reported: str, matches: bool) -> None:
+    assert matches_gpu_type(wanted, reported) is matches
+
+
+def want(name: str = "a", nodes: int = 1, **resources: Any) -> Job:
+    return job(id=name, spec=spec(resources={"nodes": nodes, "gpus_per_node": 1} | resources))
+
+
+def cluster(*texts: str) -> list[Node]:
+    """Each text is a node with one GPU: its type or a dash, its labels, and whether it is busy or cordoned."""
+    nodes = []
+    for number, (kind, *words) in enumerate(text.split() for text in texts):
+        labels = dict(word.split("=") for word in words if "=" in word) | ({} if kind == "-" else {RAY_GPU_TYPE: kind})
+        wish = DesiredNodeState.CORDONED if "cordoned" in words else DesiredNodeState.SCHEDULABLE
+        nodes.append(node(str(number), gpus=1, free_gpus=float("busy" not in words), labels=labels, desired=wish))
+    return nodes
+
+
+def placed(jobs: list[Job], nodes: list[Node], avoided: str = "") -> list[str]:
+    """Return the digits of each job's nodes, or its reason to wait."""
+    answers = answers_on(jobs, list_node_capacities(nodes, (), {}), avoided).values()
+    return ["".join(place.node_id for place in a.nodes) if isinstance(a, JobPlacement) else str(a.reason) for a in answers]
+
+
+ROOM, NODES, BOTH = "WaitingForRoom", "WaitingForNodes", ["H100", "H200"]
+RACKS = ("- rack=a", "- rack=b", "- rack=b", "- rack=c", "- rack=c", "- rack=c")
+PLACEMENTS: dict[str, tuple[Job, tuple[str, ...], str]] = {
+    "the type that it names": (want(gpu_type="a10"), ("A100", "-", "A10"), "2"),
+    "the operator's type wins": (want(gpu_type="H100"), ("H100 gpu_type=A100", "A100 gpu_type=H100"), "1"),
+    "no such type": (want(gpu_type="B200"), ("A100",), NODES),
+    "its type is busy": (want(gpu_type="H100"), ("A100", "H100 busy"), ROOM),
+    "any type, but one": (want(nodes=2), ("A100", "H100", "H100"), "12"),
+    "too few of each type": (want(nodes=2), ("A100", "H100", "-"), NODES),
+    "too few of one type are free": (want(nodes=2), ("A100", "H100", "H100 busy"), ROOM),
+    "unknown types count as one": (want(nodes=2), ("-", "H100", "-"), "02"),
+    "without GPUs, types do not matter": (want(nodes=2, gpus_per_node=0), ("A100", "H100"), "01"),
+    "one name does not mix variants": (want(nodes=2, gpu_type="A100"), ("A100-40GB", "A100-80GB"), NODES),
+    "nor does one name, twice": (want(nodes=2, gpu_type=["A100", "a100"]), ("A100-40GB", "A100-80GB"), NODES),
+    "a list allows a mix": (want(nodes=2, gpu_type=BOTH), ("A100", "H100", "H200"), "12"),
+    "but prefers one type": (want(nodes=2, gpu_type=BOTH), ("H100", "H200", "H200"), "12"),
+    "a list without a mix": (want(nodes=2, gpu_type=BOTH, same_label="gpu_type"), ("H100", "H200"), NODES),
+    "all labels": (want(node_labels={"pool": "spot", "rack": "a"}), ("- pool=spot", "- pool=own rack=a", "- pool=spot rack=a"), "2"),
+    "one rack": (want(nodes=2, same_label="rack"), RACKS, "12"),
+    "with room for its spare": (want(nodes=2, same_label="rack", spare_nodes=1), RACKS, "34"),
+    "or without": (want(nodes=2, same_label="rack", spare_nodes=2), RACKS, "12"),
+    "nodes without a rack are in none": (want(nodes=2, same_label="rack"), ("-", "-"), NODES),
+    "one rack and one type": (want(nodes=2, same_label="rack"), ("A100 rack=a", "H100 rack=a", "H100 rack=b", "H100 rack=b"), "23"),
+}
+
+
+@pytest.mark.parametrize("case", PLACEMENTS)
+def test_where_a_job_starts(case: str) -> None:
+    wanted, nodes, expected = PLACEMENTS[case]
+    assert placed([wanted], cluster(*nodes)) == [expected]
+
+
+def test_a_retry_prefers_a_rack_without_the_suspect() -> None:
+    assert placed([want(nodes=2, same_label="rack")], cluster(*RACKS), avoided="1") == ["34"]
+    assert placed([want(nodes=3, same_label="rack")], cluster(*RACKS), avoided="3") == ["453"]
+
+
+@pytest.mark.parametrize(
+    ("first", "nodes", "expected"),
+    [
+        (want(nodes=2, gpu_type="H100"), ("H100 busy", "H100", "A100"), [ROOM, "2", ROOM]),
+        (want(nodes=2, same_label="rack"), ("- rack=a busy", "- rack=a", "- rack=b"), [ROOM, "2", ROOM]),
+        (want(nodes=2), ("H100", "A100"), [NODES, "0", "1"]),
+    ],
+)
+def test_a_waiting_job_reserves_only_nodes_that_the_job_can_use(first: Job, nodes: tuple[str, ...], expected: list[str]) -> None:
+    assert placed([first, want("b"), want("c")], cluster(*nodes)) == expected
+
+
+@pytest.mark.slow
+def test_a_job_starts_exactly_if_some_set_of_nodes_suits_it() -> None:
+    dice = random.Random(1)
+    for _ in range(200):
+        rows = [(dice.choice([*BOTH, "A100"]), dice.choice("ab"), dice.choice(["", "", "busy"])) for _ in range(7)]
+        count, types, same = dice.randint(1, 3), dice.choice([[], ["H100"], BOTH]), dice.choice([None, "rack"])
+        suitable = []
+        for numbers in combinations(range(7), count):
+            kinds, racks, busy = map(set, zip(*(rows[number] for number in numbers), strict=True))
+            if busy == {""} and kinds <= set(types or kinds) and len(kinds) <= max(1, len(types)) and (not same or len(racks) == 1):
+                suitable.append("".join(map(str, numbers)))
+        (found,) = placed([want(nodes=count, gpu_type=types, same_label=same)], cluster(*("{} rack={} {}".format(*row) for row in rows)))
+        assert found in (suitable or (ROOM, NODES)), rows
+
+
+MESSAGES: list[tuple[Job, str]] = [
+    (want(gpu_type="B200"), "of memory, GPU type B200; no node matches; GPU types: A100 (1 node), H100 (2 nodes); position 1"),
+    (want(nodes=3, gpu_type="H100"), "; only 2 nodes match; GPU types: A100 (1 node), H100 (2 nodes); "),
+    (want(nodes=3), "only 2 nodes are suitable with the same GPU type; GPU types: A100 (1 node), H100 (2 nodes); to mix GPU types, list"),
+    (want(gpu_type="H100", gpus_per_node=8), "no matching node is large enough, even when idle; the largest has 2 CPUs, 1 GPU"),
+    (want(gpu_type="A100"), "no matching node has enough free; the matching node with the most room has 2 CPUs, 0 GPUs"),
+    (want(gpus_per_node=0, node_labels={"rack": "c"}), "label rack=c; no node matches; values of rack: a (2 nodes), b (1 node); "),
+    (want(gpus_per_node=0, same_label="zone"), "the same zone; no node matches; no node has the label zone; labels: rack; "),
+    (want(nodes=2, gpus_per_node=1, gpu_type=["A100", "H100"], same_label="rack"), "only 1 matching node has enough free with the same"),
+]
+
+
+@pytest.mark.parametrize(("wanted", "part"), MESSAGES)
+def test_a_waiting_job_learns_what_the_nodes_have(wanted: Job, part: str) -> None:
+    world = ClusterView((wanted,), {}, {}, tuple(cluster("A100 rack=a busy", "H100 rack=a", "H100 rack=b")))
+    assert part in decide_queue(world, [wanted], NOW).answers["a"].message
+
+
+def test_only_cordoned_nodes_of_the_right_type_are_named() -> None:
+    wanted, nodes = want(gpu_type="H100"), cluster("A100 cordoned", "H100 cordoned")
+    assert decide_queue(ClusterView((wanted,), {}, {}, tuple(nodes)), [wanted], NOW).answers["a"].message.startswith("node 1 is cordoned")
+
+
+@pytest.mark.parametrize(("given", "stored"), [("H100", ["H100"]), (BOTH, BOTH), (None, [])])
+def test_gpu_type_is_one_name_or_a_list(given: Any, stored: list[str]) -> None:
+    made = want(gpu_type=given).spec
+    assert dump_spec(made)["resources"]["gpu_type"] == stored
+    assert JobSpec.model_validate_json(made.model_dump_json()) == made
+
+
+@pytest.mark.parametrize(
+    ("resources", "field", "part"),
+    [
+        ({"gpu_type": "H100", "gpus_per_node": 0}, "gpu_type", "ask for at least 1 GPU"),
+        ({"gpu_type": "H100:8"}, "gpu_type.0", "A name such as H100"),
+        ({"gpu_type": 4090}, "gpu_type.0", "put it in quotes"),
+        ({"node_labels": {"rack": 1}}, "node_labels.rack", "put it in quotes"),
+        ({"same_label": "rack=a"}, "same_label", "Name of a node label"),
+    ],
+)
+def test_a_bad_field_is_named(resources: dict[str, Any], field: str, part: str) -> None:
+    with pytest.raises(ValidationError) as caught:
+        want(**resources)
+    assert [(found.field, part in found.message) for found in list_field_errors(caught.value)] == [(f"resources.{field}", True)]

@@ -1,0 +1,198 @@
+"""Gang placement: who starts where, and why the others wait."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from orchestrator.jobs.model.entities import Job
+from orchestrator.jobs.model.states import AttemptState
+from orchestrator.nodes.model.labels import NodeSelector
+from orchestrator.nodes.model.node import Node, NodeState
+from orchestrator.scheduling.model.outcomes import JobPlacement, WaitExplanation
+from orchestrator.scheduling.model.resources import CPUS, NodeRequirements, describe_capacity
+from orchestrator.scheduling.model.resources import make_capacity as amounts
+from orchestrator.scheduling.rules.node_capacity import list_node_capacities
+from orchestrator.scheduling.rules.pool import NodeCapacity, NodePool
+from orchestrator.scheduling.rules.requests import find_suspect_nodes
+from tests.orchestrator.decisions import answers_on
+from tests.orchestrator.make import NOW, attempt, job, node, seen, spec
+from workers.contract.messages import FailureClass, Incident, NodePlace, Outcome
+
+
+def want(name: str, nodes: int = 1, cpus: float = 1, gpus: int = 0, memory_gb: float = 1, **changes: Any) -> Job:
+    resources = {"nodes": nodes, "cpus_per_node": cpus, "gpus_per_node": gpus, "memory_gb": memory_gb}
+    return job(
+        id=name,
+        spec=spec(resources=resources, priority=changes.pop("priority", 50), preemptible=changes.pop("preemptible", "auto")),
+        **changes,
+    )
+
+
+def free_node(id: str, cpus: float, gpus: int = 0, free: float | None = None) -> NodeCapacity:
+    return NodeCapacity(id, amounts(cpus, gpus, 8), amounts(cpus if free is None else free, gpus, 8))
+
+
+def run(jobs: list[Job], nodes: list[NodeCapacity] | None) -> dict[str, Any]:
+    answers = answers_on(jobs, nodes)
+    return {name: [n.node_id for n in a.nodes] if isinstance(a, JobPlacement) else str(a.reason) for name, a in answers.items()}
+
+
+TENTHS = [want(c, cpus=0.1, memory_gb=0.1) for c in "abcdefghij"]
+HALF_FREE = free_node("n1", 4, free=2)
+ONE, TWO = [free_node("n1", 2)], [free_node("n1", 2), free_node("n2", 4)]
+ROOM, NODES = "WaitingForRoom", "WaitingForNodes"
+CASES: list[tuple[str, list[Job], list[NodeCapacity] | None, dict[str, Any]]] = [
+    ("fits", [want("a")], ONE, {"a": ["n1"]}),
+    ("one bundle per node, never two on one", [want("a", nodes=2)], ONE, {"a": NODES}),
+    ("all nodes or none", [want("a", nodes=2, cpus=3)], TWO, {"a": NODES}),
+    ("best fit", [want("a", cpus=2)], TWO, {"a": ["n1"]}),
+    ("best fit leaves GPUs alone", [want("a")], [free_node("n1", 2, gpus=4), free_node("n2", 9)], {"a": ["n2"]}),
+    ("ties by id", [want("a")], [free_node("n2", 2), free_node("n1", 2)], {"a": ["n1"]}),
+    ("what is given is gone", [want("a", cpus=2), want("b", cpus=1)], ONE, {"a": ["n1"], "b": ROOM}),
+    ("the oldest first", [want("a", cpus=2, created_at=NOW), want("b", cpus=2, created_at=NOW - 1)], ONE, {"a": ROOM, "b": ["n1"]}),
+    ("priority before age", [want("a", cpus=2, priority=51), want("b", cpus=2, created_at=0.0)], ONE, {"a": ["n1"], "b": ROOM}),
+    ("a small one may not take reserved room", [want("a", cpus=4), want("b")], [HALF_FREE], {"a": ROOM, "b": ROOM}),
+    ("but nodes that the other cannot use", [want("a", cpus=4), want("b")], [HALF_FREE, free_node("n2", 2)], {"a": ROOM, "b": ["n2"]}),
+    ("one that never fits blocks no other job", [want("a", gpus=1), want("b")], ONE, {"a": NODES, "b": ["n1"]}),
+    ("no node at all", [want("a")], [], {"a": NODES}),
+    ("Ray does not answer", [want("a")], None, {"a": "Unreachable"}),
+    ("fractions of a core add up", TENTHS, [free_node("n1", 1)], {c: ["n1"] for c in "abcdefghij"}),
+]  # fmt: skip
+
+
+@pytest.mark.parametrize(("jobs", "nodes", "expected"), [row[1:] for row in CASES], ids=[row[0] for row in CASES])
+def test_who_starts(jobs: list[Job], nodes: list[NodeCapacity] | None, expected: dict[str, Any]) -> None:
+    assert run(jobs, nodes) == expected
+
+
+def test_why_one_waits() -> None:
+    jobs = [want("a", cpus=2, created_at=1.0), want("b", nodes=2, cpus=2, memory_gb=2)]
+    answers = answers_on(jobs, [free_node("n1", 2), free_node("n2", 2)])
+    assert answers["b"] == WaitExplanation(
+        "WaitingForRoom", "needs 2 nodes, each with 2 CPUs and 2 GiB of memory; only 1 node has enough free; position 1 in the queue"
+    )
+    answers = answers_on([want("a", cpus=9)], TWO)
+    assert "; no node is large enough, even when idle; the largest has 4 CPUs and 8 GiB of memory; position 1" in answers["a"].message
+    assert "; only 2 nodes are ready; " in answers_on([want("a", nodes=3)], TWO)["a"].message
+
+
+def test_too_little_memory_never_looks_like_enough() -> None:
+    need = amounts(1, 2, 6.28)
+    assert describe_capacity(need, need) == "1 CPU, 2 GPUs and 6.28 GiB of memory"
+    assert describe_capacity(amounts(2, 0, 6.277), need) == "2 CPUs, 0 GPUs and 6.2 GiB of memory"
+
+
+def test_the_pool_counts_resources_of_any_name() -> None:
+    pool = NodePool([free_node("n1", 2), NodeCapacity("n2", {"tpus": 4}, {"tpus": 4})])
+    assert [pool.take(NodeRequirements(((name, 3),), NodeSelector()), 1) for name in ("fpgas", "tpus", "tpus")] == [[], ["n2"], []]
+
+
+def test_a_head_without_cores_gets_no_jobs() -> None:
+    assert [found.id for found in list_node_capacities([node("head", cpus=0), node("n1")], [], {})] == ["n1"]
+
+
+def test_places_count_from_zero() -> None:
+    placement = answers_on([want("a", nodes=2)], TWO)["a"]
+    assert isinstance(placement, JobPlacement)
+    assert [(n.index, n.node_id) for n in placement.nodes] == [(0, "n1"), (1, "n2")]
+
+
+@pytest.mark.parametrize(
+    ("avoided", "count", "placed"),
+    [
+        ((), 1, ["n1"]),
+        (("n1",), 1, ["n2"]),
+        (("n1", "n2", "n3"), 1, ["n1"]),  # all are suspect: better than waiting forever
+        (("n1",), 3, ["n2", "n3", "n1"]),
+        (("other",), 1, ["n1"]),
+    ],
+)
+def test_a_retry_goes_elsewhere(avoided: tuple[str, ...], count: int, placed: list[str]) -> None:
+    answer = answers_on([want("a", nodes=count)], [free_node(n, 2) for n in ("n1", "n2", "n3")], avoided)["a"]
+    assert isinstance(answer, JobPlacement)
+    assert [place.node_id for place in answer.nodes] == placed
+
+
+LOST = {"state": AttemptState.ENDED, "outcome": Outcome.LOST, "nodes": (NodePlace(0, "n1"), NodePlace(1, "n2"))}
+
+
+@pytest.mark.parametrize(
+    ("of_attempt", "blamed", "expected"),
+    [
+        (None, None, set()),
+        (LOST, None, {"n1", "n2"}),  # it never trained, and the cause is unknown
+        (LOST, "n2", {"n2"}),
+        (LOST | {"started_at": NOW - 9}, "n2", {"n2"}),
+        (LOST | {"started_at": NOW - 9}, None, set()),  # it trained there
+        (LOST | {"outcome": Outcome.STOPPED}, "n2", set()),
+    ],
+)
+def test_which_nodes_are_suspect(of_attempt: dict[str, Any] | None, blamed: str | None, expected: set[str]) -> None:
+    incident = Incident("job-aaaaaaaaaaaa", 1, 0, NOW, "node_lost", FailureClass.INFRASTRUCTURE, "", "relaunch", blamed_node=blamed)
+    known = job(open_incidents=(incident,) if blamed else ())
+    assert find_suspect_nodes(known, None if of_attempt is None else attempt(**of_attempt)) == expected
+
+
+KEY = ("job-aaaaaaaaaaaa", 1)
+FREE: list[tuple[str, Node, dict[str, Any], bool, float | None]] = [
+    ("idle", node("n1"), {}, False, 2),
+    ("reserved, Ray does not know yet", node("n1"), {"state": AttemptState.PLANNED}, False, 1),
+    ("reserved, Ray knows", node("n1", free_cpus=1), {"state": AttemptState.ACTIVE}, True, 1),
+    ("reserved, Ray knows and has strangers", node("n1", free_cpus=0.5), {"state": AttemptState.ACTIVE}, True, 0.5),
+    ("an attempt that ended holds nothing", node("n1"), {"state": AttemptState.ENDED}, False, 2),
+    ("one that is being removed does", node("n1"), {"state": AttemptState.REMOVING}, False, 1),
+    ("unreachable", node("n1", state=NodeState.UNREACHABLE), {}, False, None),
+]  # fmt: skip
+
+
+@pytest.mark.parametrize(("machine", "of_attempt", "known", "free"), [row[1:] for row in FREE], ids=[row[0] for row in FREE])
+def test_free_room(machine: Node, of_attempt: dict[str, Any], known: bool, free: float | None) -> None:
+    attempts = [attempt(**of_attempt)] if of_attempt else []
+    found = list_node_capacities([machine], attempts, {KEY: seen()} if known else {})
+    assert [r.free[CPUS] for r in found] == ([] if free is None else [free])
+
+
+def test_many_jobs_on_many_nodes_are_placed_as_one_by_one_would_be() -> None:
+    """Against the rule itself, word for word: the fullest node that holds the job, then the lower id."""
+    jobs = [want(f"{number:03}", cpus=1 + number * 7 % 5, nodes=1 + number % 3, preemptible=True) for number in range(60)]
+    nodes = [free_node(f"n{number:03}", 6, free=number % 7) for number in range(80)]
+    free = {node.id: node.free[CPUS] for node in nodes}
+    answers = answers_on(jobs, nodes)
+    placed = 0
+    for each in jobs:
+        need, count = each.spec.resources.cpus_per_node, each.spec.resources.nodes
+        fitting = sorted((left - need, name) for name, left in free.items() if left >= need)
+        answer = answers[each.id]
+        if len(fitting) < count:
+            assert isinstance(answer, WaitExplanation)
+            continue
+        assert isinstance(answer, JobPlacement)
+        assert [place.node_id for place in answer.nodes] == [name for _, name in fitting[:count]]
+        placed += 1
+        for place in answer.nodes:
+            free[place.node_id] -= need
+    assert 10 < placed < 60
+
+
+def test_far_back_in_the_queue_a_start_changes_few_messages() -> None:
+    jobs = [want(f"j{number:03}", cpus=9, created_at=float(number)) for number in range(250)]
+    before, after = answers_on(jobs, TWO), answers_on(jobs[1:], TWO)
+    assert before["j099"].message.endswith("position 100 in the queue")
+    assert before["j249"].message.endswith("at least 200 jobs are ahead of it in the queue")
+    assert [job.id for job in jobs[101:] if before[job.id] != after[job.id]] == ["j200"]
+
+
+@pytest.mark.parametrize(
+    ("count", "options", "chosen"),
+    [
+        (2, {}, "a1 b1"),
+        (4, {}, "a1 b1 a2 b2"),
+        (1, {"machines": ("a", "a", "b")}, "b1"),
+        (2, {"avoided": ("a1",)}, "a2 b1"),
+    ],
+)
+def test_a_job_spreads_over_machines(count: int, options: dict[str, Any], chosen: str) -> None:
+    pool = NodePool([NodeCapacity(node_id, {CPUS: 1}, {CPUS: 1}, node_id[0]) for node_id in ("a1", "a2", "a3", "b1", "b2")])
+    assert pool.take(NodeRequirements(((CPUS, 1),), NodeSelector()), count, **options) == chosen.split()
