@@ -74,7 +74,7 @@ def full_cluster(nodes: int, waiting: int, quotas: bool = True) -> ClusterView:
 
     for number in range(nodes):
         job = add(JobState.RUNNING, dice.choice(PROJECTS[:3]), spec(1, 8, 60))
-        jobs[-1] = replace(job, attempt=1, turn=SchedulingStatus(trains_since=NOW - 1000))
+        jobs[-1] = replace(job, attempt=1, scheduling=SchedulingStatus(trains_since=NOW - 1000))
         place = (NodePlace(0, f"n{number}"),)
         attempts[job.id] = Attempt(job.id, 1, AttemptState.ACTIVE, place, 1, 8, 2, created_at=NOW - 1000, report_version=1)
         report = GroupReport(job.id, 1, 1, 0, GroupPhase.RUNNING, "Training", "", nodes=NodeReport(frozenset({0}), 1))  # type: ignore[arg-type]
@@ -107,7 +107,7 @@ def measure(nodes: int, waiting: int, passes: int, quotas: bool = True) -> dict[
         assert not decided.broken, decided.broken
         saved = {step.job.id: step.job for step in decided.updates}
         world = replace(world, jobs=tuple(saved.get(job.id, job) for job in world.jobs))
-    claims = sum(job.turn.claim is not None for job in world.jobs)
+    claims = sum(job.scheduling.claim is not None for job in world.jobs)
     medians = {"scheduler_s": statistics.median(in_scheduler), "all_rules_s": statistics.median(in_all)}
     return medians | {"longest_scheduler_s": max(in_scheduler), "longest_all_rules_s": max(in_all), "claims": claims}
 
@@ -140,7 +140,7 @@ def set_aside(world: ClusterView, kind: str) -> ClusterView:
         waiting = [replace(job, state=JobState.SUSPENDED, reason="Suspended", stop=Stop(StopCause.SUSPEND)) for job in waiting]
     elif kind == "awaiting":
         after = JobSpec.model_validate(fields | {"after": [{"job": running[0].id}]})
-        waiting = [replace(job, spec=after, reason="WaitingForJob", chain=JobDependencies((running[0].id,))) for job in waiting]
+        waiting = [replace(job, spec=after, reason="WaitingForJob", dependencies=JobDependencies((running[0].id,))) for job in waiting]
     return replace(world, jobs=(*running, *waiting))
 
 

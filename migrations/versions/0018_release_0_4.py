@@ -107,12 +107,13 @@ def _merge_status_columns() -> None:
     values += ["suspended_at", "suspended_s", "longest_pause", "message_source"]
     documents = ["metrics", "failures", "open_incidents", "saving", "pace", "waits", "pause"]
     documents += ["turn", "chain", "chosen", "protection", "backlog"]
+    renamed = {"turn": "scheduling", "chain": "dependencies"}
     op.add_column("jobs", sa.Column("status", sa.Text, nullable=False, server_default="{}"))
     connection = op.get_bind()
     for job in connection.execute(sa.text("SELECT * FROM jobs")).mappings().all():
         # The documents stay text, so that a damaged one affects only its job.
         texts = {name: json.dumps(job[name]) for name in values} | {name: job[name] for name in documents}
-        status = ",".join(f'"{name}":{text}' for name, text in texts.items())
+        status = ",".join(f'"{renamed.get(name, name)}":{text}' for name, text in texts.items())
         statement = sa.text("UPDATE jobs SET status = :status WHERE id = :id")
         connection.execute(statement, {"status": f"{{{status}}}", "id": job["id"]})
     for name in (*values, *documents):

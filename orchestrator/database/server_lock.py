@@ -1,7 +1,7 @@
 """Keeps a second server off a database: a file lock for SQLite, an advisory lock for PostgreSQL.
 
 Both end with their process. An outage of PostgreSQL frees its lock too, so safety comes from the
-fence in ``repositories/leases.py``.
+fence in ``leases.py``.
 """
 
 from __future__ import annotations

@@ -16,7 +16,7 @@ def test_a_claim_with_a_moving_victim_is_dropped(tmp_path: Path) -> None:
     eviction = {"job_id": "job-victim", "attempt": 1, "remedy": "move", "nodes": ["a"], "to": ["b"]}
     claim = json.dumps({"nodes": ["a"], "evictions": [eviction], "due_at": 1.0, "binds": True})
     change = f"UPDATE jobs SET turn = json_set(turn, '$.claim', json('{claim}'))"
-    assert upgrade_with(tmp_path, change, "SELECT DISTINCT json_type(status, '$.turn.claim') FROM jobs") == ["null"]
+    assert upgrade_with(tmp_path, change, "SELECT DISTINCT json_type(status, '$.scheduling.claim') FROM jobs") == ["null"]
 
 
 @pytest.mark.parametrize(("old", "new"), [("roll_back", "auto"), ("warn", "warn")])

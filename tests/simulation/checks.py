@@ -131,7 +131,7 @@ def check_job(before: Job, after: Job, storage: Storage) -> None:
     forgotten = {(f.at, f.signature) for f in before.failures} - {(f.at, f.signature) for f in after.failures}
     if forgotten and len(after.failures) < KEPT_FAILURES:  # no run is as long as the window of the budgets
         raise Violation("budgets survive: a failure was forgotten")
-    has_left_for_crashes = any(node.trouble == "repeated_crashes" for node in after.turn.node_history.avoided_nodes)
+    has_left_for_crashes = any(node.trouble == "repeated_crashes" for node in after.scheduling.node_history.avoided_nodes)
     crash_count = sum(not failure.signature.startswith("signal SIGKILL") for failure in after.failures)
     if has_left_for_crashes and crash_count < 3:
         raise Violation(f"a job leaves a node only after repeated crashes: {after.failures}")
@@ -149,7 +149,7 @@ def check_attempt(job: Job, known: dict[int, Attempt], after: Attempt) -> None:
         unended = [a.number for a in known.values() if a.state is not AttemptState.ENDED]
         if unended:
             raise Violation(f"one attempt at a time: {after.number} is made while {unended} have not ended")
-        if job.turn.retry_at is not None:
+        if job.scheduling.retry_at is not None:
             raise Violation(f"pauses hold: attempt {after.number} is made during one")
         if job.stop is not None:
             raise Violation("a cancelled or suspended job gets no new attempt")

@@ -225,7 +225,7 @@ class Run:
                 self._wait("a flipped bit rolls back", lambda: self.job(job_id).protection.rollbacks)
             case "slow":
                 self.cluster.flaws[group.agents[1].node_id] = "slow"
-                self._wait("a job leaves a slow node", lambda: self.job(job_id).turn.node_history.avoided)
+                self._wait("a job leaves a slow node", lambda: self.job(job_id).scheduling.node_history.avoided)
             case "full":
                 self.cluster.storage.full.add(job_id)
                 self._wait("overdue checkpoints warn", lambda: self.job(job_id).backlog.overdue_since)

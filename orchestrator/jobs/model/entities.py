@@ -159,8 +159,8 @@ class Job:
     project: str = DEFAULT_PROJECT
     user: str = "admin"  # who submitted it
     chosen: tuple[str, ...] = ()  # dotted names of the spec's fields that the server chose
-    turn: SchedulingStatus = field(default_factory=SchedulingStatus)  # the scheduler's state
-    chain: JobDependencies = field(default_factory=JobDependencies)
+    scheduling: SchedulingStatus = field(default_factory=SchedulingStatus)
+    dependencies: JobDependencies = field(default_factory=JobDependencies)
     cost_limit: CostLimit | None = None
     message_source: str = CONTROL  # as for an event
     protection: ProtectionState = field(default_factory=ProtectionState)
@@ -182,7 +182,7 @@ class Job:
     def preemptible(self) -> bool:
         """Whether others may preempt it. With "auto", it must first show that it can resume."""
         if self.spec.preemptible == "auto":
-            return self.turn.can_resume is True and self.spec.restart.enabled
+            return self.scheduling.can_resume is True and self.spec.restart.enabled
         return self.spec.preemptible
 
     @property

@@ -169,7 +169,7 @@ def _decide_one_job(
     group_key = (job.id, job.attempt)
     attempt = cluster.attempts.get(job.id)
     # The job still waits for the jobs in its ``after``.
-    if job.chain.awaits and job.state is JobState.PENDING and job.stop is None:
+    if job.dependencies.awaits and job.state is JobState.PENDING and job.stop is None:
         return chains.decide_chained_job(job, cluster.awaited_jobs, now)
     view = cluster.groups.get(group_key)
     is_removed = group_key in cluster.removed_groups
@@ -195,7 +195,7 @@ def _find_victims(jobs: Iterable[Job], now: float) -> set[tuple[str, int]]:
     """
     victims: set[tuple[str, int]] = set()
     for job in jobs:
-        claim = job.turn.claim
+        claim = job.scheduling.claim
         if claim and claim.binds and claim.due_at <= now:
             for eviction in claim.evictions:
                 if eviction.remedy is EvictionKind.SUSPEND:

@@ -100,7 +100,7 @@ class JobSecrets:
         counts the changes of its spec and secrets.
         """
         cached = self._problems  # another thread may replace it
-        waiting = {(job.id, job.turn.revision): job for job in jobs if job.spec.secrets}
+        waiting = {(job.id, job.scheduling.revision): job for job in jobs if job.spec.secrets}
         problems = {
             key: cached[key] if key in cached else self._explain_lock(job)
             for key, job in waiting.items()

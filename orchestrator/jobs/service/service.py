@@ -193,8 +193,8 @@ class JobService(ScopedService):
             if job.stop_cause in AWAITING_RESUME:
                 job = replace(job, stop=None)
             # A job that keeps losing attempts pauses until ``retry_at`` in its scheduling state,
-            # ``turn``. End that pause too.
-            job = replace(job, turn=replace(job.turn, retry_at=None))
+            # ``scheduling``. End that pause too.
+            job = replace(job, scheduling=replace(job.scheduling, retry_at=None))
             job = replace(job, suspended_by=None)
             return job, f"{self.principal.who} resumed the job"
 
@@ -293,11 +293,13 @@ class JobService(ScopedService):
 
         def apply_changes(job: Job) -> tuple[Job, str]:
             # End a pause after lost attempts. The new revision sends the change to a running job.
-            scheduling = replace(job.turn, retry_at=None, revision=job.turn.revision + 1)
+            scheduling = replace(
+                job.scheduling, retry_at=None, revision=job.scheduling.revision + 1
+            )
             # The stored spec holds no secret values. ``_save_intent`` encrypts and saves those.
             fields = {name: value for name, value in changes.items() if name in LIVE_FIELDS}
             spec, _ = with_live_changes(job.spec, fields)
-            return replace(job, spec=spec, turn=scheduling), text
+            return replace(job, spec=spec, scheduling=scheduling), text
 
         try:
             self._save_intent(

@@ -208,7 +208,7 @@ class SubmissionService(ScopedService):
         spec = spec.model_copy(update={"project": spec.project or parent.project})
         # If the parent no longer waits for any job in ``after``, drop that unchanged list. Those
         # jobs have ended, and may be deleted by now.
-        if not parent.chain.awaits and spec.after == parent.spec.after:
+        if not parent.dependencies.awaits and spec.after == parent.spec.after:
             spec = spec.model_copy(update={"after": ()})
         has_new_storage = spec.checkpoint.storage != parent.spec.checkpoint.storage
         return self._validator.admit(spec, new_storage=has_new_storage)
@@ -346,7 +346,9 @@ def new_job(job_id: str, spec: JobSpec, now: float, **facts: Any) -> Job:
         str(Reason.SUBMITTED),
         "waiting for the scheduler",
         now,
-        chain=JobDependencies(tuple(dict.fromkeys(condition.job for condition in spec.after))),
+        dependencies=JobDependencies(
+            tuple(dict.fromkeys(condition.job for condition in spec.after))
+        ),
         cost_limit=None if spec.max_cost is None else CostLimit(spec.max_cost),
         **facts,
     )

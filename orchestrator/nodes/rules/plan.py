@@ -107,7 +107,7 @@ def _give_strikes(changes: Collection[NodeChange], world: NodePlanInput) -> None
             bundle = world.bundles.get(incident.job_id)
             suspects.blame_for_incident(change, incident_id, incident, bundle)
     for job in world.jobs:
-        for avoided in job.turn.node_history.avoided_nodes:
+        for avoided in job.scheduling.node_history.avoided_nodes:
             if change := by_ray_id.get(avoided.node_id):
                 suspects.blame_for_avoidance(change, job, avoided)
 

@@ -81,7 +81,7 @@ def grant_nodes(
             report = node_report(update.job, update.attempt, cluster)
             if report is None:
                 continue
-            if job_id in scheduled_job_ids or update.job.turn.claim is not None:
+            if job_id in scheduled_job_ids or update.job.scheduling.claim is not None:
                 update = _with_claim(
                     _with_new_nodes(update, queue_decision, now), queue_decision, now
                 )
@@ -116,7 +116,7 @@ def grant_nodes(
 def _has_old_revision(job: Job, cluster: ClusterView) -> bool:
     """Return whether the job's group lacks a change of its restart policy or its secrets."""
     report = cluster.groups[job.id, job.attempt].report
-    return report is not None and report.revision < job.turn.revision
+    return report is not None and report.revision < job.scheduling.revision
 
 
 def _plan_assignment(
@@ -133,8 +133,8 @@ def with_claim_event(
     update: JobUpdate, before: Job, queue_decision: QueueDecision, now: float
 ) -> JobUpdate:
     """Record a preemption in the history of the job that gains from it, once the claim binds."""
-    claim = update.job.turn.claim
-    if claim is None or not claim.binds or claim == before.turn.claim:
+    claim = update.job.scheduling.claim
+    if claim is None or not claim.binds or claim == before.scheduling.claim:
         return update
     event = JobEvent(
         update.job.id,
@@ -150,9 +150,9 @@ def _with_claim(update: JobUpdate, queue_decision: QueueDecision, now: float) ->
     claim = queue_decision.claims.get(update.job.id)
     if claim is not None and not claim.evictions:  # only a claim with victims is saved
         claim = None
-    if claim == update.job.turn.claim:
+    if claim == update.job.scheduling.claim:
         return update
-    job = replace(update.job, turn=replace(update.job.turn, claim=claim))
+    job = replace(update.job, scheduling=replace(update.job.scheduling, claim=claim))
     new_update = replace(update, job=job, changed=True)
     return with_claim_event(new_update, before=update.job, queue_decision=queue_decision, now=now)
 
@@ -208,7 +208,7 @@ def _find_due_evictions(
         if not claim.binds or claim.due_at > now:
             continue
         claimant = queue_decision.jobs[job_id]
-        if claim == claimant.turn.claim:  # a victim hears of a claim only after it was saved
+        if claim == claimant.scheduling.claim:  # a victim hears of a claim only after it was saved
             for eviction in claim.evictions:
                 due[eviction.job_id] = eviction, claimant
     return due
@@ -321,14 +321,14 @@ def _vacate_before_deadline(
     )
     # The job must leave early enough to finish its steps and to save.
     step_s = max((rank.step_seconds or 0.0 for rank in attempt.ranks), default=0.0)
-    lead_time_s = DEADLINE_MARGIN_S + 2 * job.turn.save_s + 3 * step_s
+    lead_time_s = DEADLINE_MARGIN_S + 2 * job.scheduling.save_s + 3 * step_s
     resources = job.spec.resources
     # The nodes that the job still lacks, not counting those that are on their way to its
     # coordinator.
     ungranted_nodes = report.missing - len(unacknowledged_nodes(attempt, report))
     min_nodes = resources.min_nodes or resources.nodes
-    can_shrink = job.turn.elastic and resources.nodes - ungranted_nodes >= min_nodes
-    if ungranted_nodes > 0 and not can_shrink and job.turn.claim is None:
+    can_shrink = job.scheduling.elastic and resources.nodes - ungranted_nodes >= min_nodes
+    if ungranted_nodes > 0 and not can_shrink and job.scheduling.claim is None:
         lead_time_s += HOPELESS_S  # no replacement is in sight, so leave earlier
     # Keep a request that was sent, because an assignment without it would withdraw it.
     is_already_asked = report.vacate == vacate

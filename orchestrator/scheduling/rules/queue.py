@@ -74,7 +74,7 @@ def decide_queue(cluster: ClusterView, waiting: Sequence[Job], now: float) -> Qu
             Reason.UNREACHABLE, "the cluster does not answer, so no job can start"
         )
         answers |= {
-            job.id: no_answer._replace(claim=job.turn.claim)
+            job.id: no_answer._replace(claim=job.scheduling.claim)
             for job in queue
             if job.reason not in SCHEDULER_REASONS
         }

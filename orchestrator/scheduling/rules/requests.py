@@ -1,6 +1,6 @@
 """Turns jobs and attempts into what the scheduler knows: requests and running jobs. PURE.
 
-A request is a job's wish for nodes, and a ``RunningJob`` has some. ``job.turn`` is the job's
+A request is a job's wish for nodes, and a ``RunningJob`` has some. ``job.scheduling`` is the job's
 saved state in the scheduler. In a coordinator's ``NodeReport``, ``missing`` counts the nodes that
 the job lacks for its full size, and ``wanted`` adds the spares. ``gone`` has the indexes of lost
 nodes, ``idle`` those of spares, and ``shunned`` the ids of nodes that it cannot use.
@@ -39,8 +39,8 @@ def build_waiting_request(
         nodes=resources.nodes,
         min_nodes=min_nodes_to_start(job),
         spares=resources.spare_nodes,
-        avoided_nodes=find_suspect_nodes(job, attempt) | job.turn.node_history.avoided,
-        claim=job.turn.claim,
+        avoided_nodes=find_suspect_nodes(job, attempt) | job.scheduling.node_history.avoided,
+        claim=job.scheduling.claim,
     )
 
 
@@ -52,7 +52,7 @@ def min_nodes_to_start(job: Job) -> int:
     nodes.
     """
     resources = job.spec.resources
-    may_start_small = job.turn.elastic
+    may_start_small = job.scheduling.elastic
     if may_start_small is None:  # it has not trained yet
         may_start_small = job.stored_step is None
     if resources.min_nodes and may_start_small:
@@ -139,7 +139,7 @@ def build_running_request(
         nodes=count,
         # A job never gets a barred node, and gets an avoided one only if no other is free.
         barred_nodes=report.shunned | {place.node_id for place in attempt.nodes},
-        avoided_nodes=job.turn.node_history.avoided | of_other_types,
+        avoided_nodes=job.scheduling.node_history.avoided | of_other_types,
         warm_nodes=tuple(place.node_id for place in attempt.reserves),
         # The scheduler spreads a job over machines, so it needs those on which the job stays.
         machines=tuple(
@@ -147,7 +147,7 @@ def build_running_request(
             for place in attempt.nodes
             if place.index not in report.gone and place.index not in report.draining
         ),
-        claim=job.turn.claim,
+        claim=job.scheduling.claim,
         is_replacement=to_replace > 0,
         only_spares=missing <= 0,
     )
@@ -177,7 +177,7 @@ def build_running_job(
     The nodes that it must replace do not count as its own. See ``RunningJob`` for the fields.
     """
     report = node_report(job, attempt, cluster)
-    scheduling = job.turn
+    scheduling = job.scheduling
     gone_indexes = report.gone if report else ()
     spare_indexes = report.idle if report else ()
     places = [

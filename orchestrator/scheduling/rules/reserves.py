@@ -49,7 +49,7 @@ def choose_reserves(
         barred = taken.union(
             report.shunned,
             report.unfit,
-            job.turn.node_history.avoided,
+            job.scheduling.node_history.avoided,
             cluster.nodes_in_check - own,  # imports would disturb a check, but waiting does not
         )
         fitting = _list_fitting_nodes(job, attempt, nodes, pool, barred)

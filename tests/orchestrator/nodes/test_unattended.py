@@ -71,7 +71,7 @@ def test_the_breaker_resets_itself_once_all_nodes_are_well() -> None:
 def test_a_node_that_a_job_avoids_only_warns_until_a_check_passes() -> None:
     fleet = Fleet(5)
     history = NodeHistory(avoided_nodes=(AvoidedNode("n0", fleet.now, NodeTrouble.SLOWNESS),))
-    fleet.jobs = [job(turn=SchedulingStatus(node_history=history))]
+    fleet.jobs = [job(scheduling=SchedulingStatus(node_history=history))]
     fleet.look()
     assert fleet.advice.status == "warning"
     fleet.look(PROBATION_S)

@@ -20,7 +20,7 @@ from workers.contract.messages import GroupPhase, NodeReport
 def plan_revisions(phase: GroupPhase, **reported: Any) -> tuple[str, list[Revision | None]]:
     """Return the reason of a job that was changed once, and the revisions that its group is sent."""
     changed = job(JobState.RUNNING, attempt=1, spec=spec(restart={"max_infrastructure": 77}))
-    changed = replace(changed, turn=replace(changed.turn, revision=1))
+    changed = replace(changed, scheduling=replace(changed.scheduling, revision=1))
     view = seen(phase, nodes=NodeReport(frozenset({0}), 1), **reported)
     cluster = ClusterView((changed,), {changed.id: attempt()}, {(changed.id, 1): view}, (node("n1"),))
     (update,) = plan_jobs(cluster, NOW, ROOTS).updates

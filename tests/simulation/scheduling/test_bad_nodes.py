@@ -26,7 +26,7 @@ def test_a_job_leaves_a_bad_node_which_becomes_suspect(run: Run, nodes: int, whe
     group = training(run, "sharded", nodes=nodes)
     group.rate = 1  # each step gets a snapshot
     run.cluster.flaws[where] = flaw
-    until(run, lambda: job(run).turn.node_history.avoided, 900)
+    until(run, lambda: job(run).scheduling.node_history.avoided, 900)
     run.wait(60)
     assert where not in lineup(run)
     records = run.store.nodes.records()
@@ -42,7 +42,7 @@ def test_a_rank_that_crashes_on_every_node_cordons_none(run: Run) -> None:
     group = training(run, "sharded", nodes=2)
     group.rate = 1
     run.cluster.flaws[1] = "crash"
-    until(run, lambda: len(job(run).turn.node_history.avoided) == 2, 900)
+    until(run, lambda: len(job(run).scheduling.node_history.avoided) == 2, 900)
     run.wait(1)
     assert not any(record.cordon for record in run.store.nodes.records().values())
 
@@ -51,7 +51,7 @@ def test_without_a_free_node_the_job_trains_on_and_disturbs_no_other(run: Run) -
     group = training(run, "elastic", nodes=2, min_nodes=1, priority=90)
     training(run, nodes=2, preemptible=True)
     run.cluster.flaws["node1"] = "slow"
-    until(run, lambda: job(run).turn.node_history.avoided)
+    until(run, lambda: job(run).scheduling.node_history.avoided)
     group.coordinator.dies(run.clock.now(), back_in=1, forgets=True)
     run.wait(400)
     assert len(starts(run)) == 1

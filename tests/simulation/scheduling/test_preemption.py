@@ -97,7 +97,7 @@ def test_a_victim_whose_checkpoints_fail_is_not_even_paused(run: Run) -> None:
     run.cluster.storage.full = {run.jobs[0]}
     until(run, lambda: messages(run, 0, "CheckpointFailed"))
     submit(run, nodes=1, priority=90)
-    until(run, lambda: job(run).turn.stays_until and job(run, 1).turn.claim is None)
+    until(run, lambda: job(run).scheduling.stays_until and job(run, 1).scheduling.claim is None)
     assert len(starts(run)) == 1
     assert job(run, 1).state is JobState.PENDING
 

@@ -38,7 +38,7 @@ def find_unwanted_node(job: Job, attempt: Attempt, now: float) -> int | None:
 
     Only the last one that it avoided counts, or it could go back and forth between two.
     """
-    history = job.turn.node_history
+    history = job.scheduling.node_history
     if not history.avoided_nodes:
         return None
     if not _moves_without_loss(job) and all(now - c.at > NEXT_FAILURE_S for c in history.crashes):
@@ -48,7 +48,7 @@ def find_unwanted_node(job: Job, attempt: Attempt, now: float) -> int | None:
 
 
 def _moves_without_loss(job: Job) -> bool:
-    return job.turn.can_resume is not False and job.protection.report == SNAPSHOTS
+    return job.scheduling.can_resume is not False and job.protection.report == SNAPSHOTS
 
 
 def watch_nodes(decision: JobDecision, report: GroupReport, has_new_stage: bool) -> None:
@@ -60,7 +60,7 @@ def watch_nodes(decision: JobDecision, report: GroupReport, has_new_stage: bool)
     if decision.job.spec.trial:  # a move would spoil the measurement of a study's short run
         return
     now = decision.now
-    old = decision.job.turn.node_history
+    old = decision.job.scheduling.node_history
     unseen = [one for one in report.incidents if one.key > old.incidents_seen and _is_crash(one)]
     # The blame may change until the job has recovered. Those with the same recovery count once.
     recovered = {one.recovered_at: one for one in unseen if one.recovered_at is not None}.values()
@@ -75,7 +75,7 @@ def watch_nodes(decision: JobDecision, report: GroupReport, has_new_stage: bool)
     candidate = _find_node_to_avoid(decision, history, unseen)
     if candidate:
         history = _avoid_node(decision, history, candidate)
-    decision.update_job(turn=replace(decision.job.turn, node_history=history))
+    decision.update_job(scheduling=replace(decision.job.scheduling, node_history=history))
 
 
 def _is_crash(incident: Incident) -> bool:

@@ -21,7 +21,7 @@ def leave_queue(job: Job, attempt: Attempt | None, now: float) -> JobUpdate:
         Reason.WAITING_FOR_NODES,
         f"an error in KeepStep keeps it from starting; it tries again every {PAUSE_S:g} s. "
         "Ask an operator to read the server's log",
-        turn=replace(job.turn, claim=None, retry_at=now + PAUSE_S),
+        scheduling=replace(job.scheduling, claim=None, retry_at=now + PAUSE_S),
     )
     return decision.build_update()
 

@@ -64,7 +64,7 @@ def place_job(
     decision.new_attempt(new_attempt)
     # The wait after a preemption counts as suspended time, and ends here.
     close_suspension(decision)
-    decision.update_job(turn=replace(job.turn, claim=None))
+    decision.update_job(scheduling=replace(job.scheduling, claim=None))
     names = ", ".join(node.label for node in placement.nodes)
     decision.set_job_state(
         JobState.STARTING,
@@ -86,7 +86,7 @@ def keep_waiting(
         return JobUpdate(job, attempt, changed=False)
     decision = JobDecision(job, attempt, now)
     decision.set_job_state(JobState.PENDING, waiting.reason, waiting.message)
-    decision.update_job(turn=replace(job.turn, claim=waiting.claim))
+    decision.update_job(scheduling=replace(job.scheduling, claim=waiting.claim))
     if deadline is not None:
         decision.decide_again_at(deadline)
     return decision.build_update()
@@ -94,7 +94,7 @@ def keep_waiting(
 
 def saved_explanation(job: Job) -> tuple[object, ...]:
     """Return why the job waits, as a tuple that equals an unchanged ``WaitExplanation``."""
-    return job.reason, job.message, job.turn.claim
+    return job.reason, job.message, job.scheduling.claim
 
 
 def wait_for_stray_group(job: Job, attempt: Attempt | None, problem: str, now: float) -> JobUpdate:
@@ -116,7 +116,7 @@ def requeue_job(decision: JobDecision) -> None:
     """
     if decision.attempt.reason == Reason.TOO_FEW_NODES:
         # Tell the scheduler never to start this job on fewer than all of its nodes.
-        decision.update_job(turn=replace(decision.job.turn, elastic=False))
+        decision.update_job(scheduling=replace(decision.job.scheduling, elastic=False))
         text = f"{decision.attempt.message}. It starts again when all nodes are free"
     else:
         text = (
@@ -140,14 +140,14 @@ def resume_job(decision: JobDecision, text: str) -> None:
 def is_waiting_for_nodes(job: Job) -> bool:
     """Return whether the job waits for nodes, and for nothing else.
 
-    A pending job may instead wait for other jobs to end (``chain.awaits``), or pause after it has
-    lost several attempts (``turn.retry_at``).
+    A pending job may instead wait for other jobs to end (``dependencies.awaits``), or pause after
+    it has lost several attempts (``scheduling.retry_at``).
     """
     return (
         job.state is JobState.PENDING
         and job.stop is None
-        and not job.chain.awaits
-        and job.turn.retry_at is None
+        and not job.dependencies.awaits
+        and job.scheduling.retry_at is None
     )
 
 

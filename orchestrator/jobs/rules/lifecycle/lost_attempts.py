@@ -141,21 +141,24 @@ def relaunch_job(decision: JobDecision) -> None:
             f"To try now, run `keepstep resume {job.id}`"
         )
         decision.set_job_state(
-            JobState.PENDING, Reason.GROUP_LOST, text, turn=replace(job.turn, retry_at=retry_at)
+            JobState.PENDING,
+            Reason.GROUP_LOST,
+            text,
+            scheduling=replace(job.scheduling, retry_at=retry_at),
         )
         decision.decide_again_at(retry_at)
 
 
 def await_retry(decision: JobDecision) -> None:
     """End the pause after a lost attempt when it is over, or if a clock has jumped back."""
-    retry_at = decision.job.turn.retry_at
+    retry_at = decision.job.scheduling.retry_at
     if retry_at is None:
         return
     # No pause is that long, so a longer time means that a clock has jumped.
     if 0 < retry_at - decision.now < 2 * LONGEST_PAUSE_S:
         decision.decide_again_at(retry_at)
     else:
-        decision.update_job(turn=replace(decision.job.turn, retry_at=None))
+        decision.update_job(scheduling=replace(decision.job.scheduling, retry_at=None))
         # The job is back in the queue, so let the next pass schedule it at once.
         decision.decide_again_at(decision.now)
 
@@ -256,4 +259,4 @@ def record_loss_while_leaving(decision: JobDecision, report: GroupReport | None)
     incident = mark_unverified(incident, "The job's events have the verification of its next start")
     decision.record(incidents=(incident,))
     decision.add_event(EventReason.FAILURE, incident.message)
-    decision.update_job(turn=replace(decision.job.turn, loss_while_leaving=incident))
+    decision.update_job(scheduling=replace(decision.job.scheduling, loss_while_leaving=incident))

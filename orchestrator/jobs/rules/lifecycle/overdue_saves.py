@@ -60,7 +60,7 @@ def watch_saving(
     }
     for event in new_events:
         lags = {tier: _with_cause(lag, tier, event) for tier, lag in lags.items()}
-    backlog = replace(old, lags=lags, write_s=max(old.write_s, decision.job.turn.save_s))
+    backlog = replace(old, lags=lags, write_s=max(old.write_s, decision.job.scheduling.save_s))
     if report.phase is not GroupPhase.RUNNING or not lags:
         backlog = replace(backlog, step=None)  # counting begins again with a later report
     elif report.ranks:

@@ -3,8 +3,8 @@
 PURE.
 
 To make room, a job saves its state and leaves its nodes. If it cannot save, its coordinator reports
-a ``refusal``, and the job is left alone until ``stays_until``. ``turn`` is the job's state in the
-scheduler. The minimum run is how long a job may train on new nodes before it can be preempted.
+a ``refusal``, and the job is left alone until ``stays_until``. The minimum run is how long a job
+may train on new nodes before it can be preempted.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ BREAK_S = 2 * REFUSED_S  # after this long without such trouble, that time start
 
 def cannot_save(job: Job, now: float) -> bool:
     """Return whether the job waits for its storage, or has recently failed to make room."""
-    return job.reason == Reason.STORAGE_UNAVAILABLE or (job.turn.stays_until or 0.0) > now
+    return job.reason == Reason.STORAGE_UNAVAILABLE or (job.scheduling.stays_until or 0.0) > now
 
 
 def has_overstayed(job: Job, now: float) -> bool:
@@ -33,9 +33,9 @@ def has_overstayed(job: Job, now: float) -> bool:
 
     Without this limit, a job could keep its nodes by faking an outage of its storage.
     """
-    if job.turn.unable_to_save is None or not cannot_save(job, now):
+    if job.scheduling.unable_to_save is None or not cannot_save(job, now):
         return False
-    first_unable_at, last_unable_at = job.turn.unable_to_save
+    first_unable_at, last_unable_at = job.scheduling.unable_to_save
     # If the job is waiting for its storage, it is unable to save right now. If it has refused to
     # leave, we know that it was unable only up to the last report of that refusal.
     until = now if job.reason == Reason.STORAGE_UNAVAILABLE else last_unable_at
@@ -48,7 +48,7 @@ def _track_inability(job: Job, report: GroupReport, now: float) -> tuple[float, 
     A successful checkpoint in between does not reset these times. Otherwise a job could keep its
     nodes by writing its regular checkpoints, and letting only the one before it leaves fail.
     """
-    recorded = job.turn.unable_to_save
+    recorded = job.scheduling.unable_to_save
     was_waiting_for_storage = job.reason == Reason.STORAGE_UNAVAILABLE
     refuses_to_leave = report.nodes and report.nodes.refusal
     if not (was_waiting_for_storage or report.waits_for_storage or refuses_to_leave):
@@ -68,7 +68,7 @@ def update_scheduling_status(
 
     Job and attempt must have taken in that report already.
     """
-    scheduling = replace(job.turn, unable_to_save=_track_inability(job, report, now))
+    scheduling = replace(job.scheduling, unable_to_save=_track_inability(job, report, now))
     # A warning that concerns every resume puts its ability to resume in doubt.
     if any(WARNINGS.get(event.reason) is WarningScope.EVERY_RESUME for event in report.events):
         scheduling = replace(scheduling, can_resume=False)

@@ -87,7 +87,7 @@ def apply_report(decision: JobDecision, report: GroupReport) -> None:
         open_incidents=merge_open_incidents(decision.job.open_incidents, report.incidents)
     )
     decision.update_job(
-        turn=update_scheduling_status(decision.job, decision.attempt, report, decision.now)
+        scheduling=update_scheduling_status(decision.job, decision.attempt, report, decision.now)
     )
     # This attempt's first restore shows how many steps the failures of earlier attempts have cost.
     _count_lost_steps(decision, report)
@@ -395,14 +395,14 @@ def _recount_loss_while_leaving(decision: JobDecision, report: GroupReport) -> N
     That attempt was being suspended or preempted. Its incident is closed, but only this attempt's
     first restore shows how many steps it has cost.
     """
-    loss = decision.job.turn.loss_while_leaving
+    loss = decision.job.scheduling.loss_while_leaving
     restore = report.first_restore
     if loss and restore and loss.attempt < report.attempt:
         # If an earlier attempt has left an incident open, that one counts the steps.
         is_counted = any(each.attempt < report.attempt for each in decision.job.open_incidents)
         recounted = with_lost_steps(loss, restore.step, restore.source)
         decision.record(incidents=(replace(recounted, lost_steps=0) if is_counted else recounted,))
-        decision.update_job(turn=replace(decision.job.turn, loss_while_leaving=None))
+        decision.update_job(scheduling=replace(decision.job.scheduling, loss_while_leaving=None))
 
 
 def _close_earlier_incidents(

@@ -37,12 +37,12 @@ MIN_LOSS_S = 60.0  # so that a busy moment moves no job
 
 def tolerated_loss_s(job: Job) -> float:
     """Return the seconds that a slow node may cost before the job leaves: those of two moves."""
-    return max(MIN_LOSS_S, 2 * (job.turn.save_s + job.turn.restore_s))
+    return max(MIN_LOSS_S, 2 * (job.scheduling.save_s + job.scheduling.restore_s))
 
 
 def follow_speed(decision: JobDecision, report: GroupReport, has_new_stage: bool) -> SpeedSamples:
     """Return the job's speed samples after this report. A new stage or size starts them again."""
-    speed = decision.job.turn.node_history.speed
+    speed = decision.job.scheduling.node_history.speed
     is_running = report.phase is GroupPhase.RUNNING
     ranks = [
         rank

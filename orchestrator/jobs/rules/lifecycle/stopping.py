@@ -206,7 +206,9 @@ def complete_stop(decision: JobDecision, stop: Stop) -> None:
     text = describe_stop(job, stop, *_describe_saved_state(decision, stop))
     if job.state is not JobState.SUSPENDED:
         close_suspension(decision)  # the wait after a preemption
-        decision.update_job(suspended_at=decision.now, turn=replace(job.turn, claim=None))
+        decision.update_job(
+            suspended_at=decision.now, scheduling=replace(job.scheduling, claim=None)
+        )
     lasting_stop = stop if rule.state is JobState.SUSPENDED else None
     decision.set_job_state(rule.state, rule.reason, text, stop=lasting_stop)
 

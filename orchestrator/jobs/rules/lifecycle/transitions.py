@@ -417,13 +417,13 @@ def _settle_after_removal(decision: JobDecision) -> None:
     _set_next_state(decision)
     # Forget the part of the scheduler's state that was about the ended attempt.
     scheduling = replace(
-        decision.job.turn,
+        decision.job.scheduling,
         claim=None,
         trains_since=None,
         stays_until=None,
         unable_to_save=None,
     )
-    decision.update_job(unreachable_since=None, saving=None, turn=scheduling)
+    decision.update_job(unreachable_since=None, saving=None, scheduling=scheduling)
 
 
 def _set_next_state(decision: JobDecision) -> None:

@@ -84,7 +84,7 @@ def test_a_bug_that_follows_the_job_moves_it_only_three_times_a_day() -> None:
     for name in "bcdef":
         training.nodes = f"a{name}"
         training.crash(3 * name)
-    assert training.job.turn.node_history.avoided == set("bcd")
+    assert training.job.scheduling.node_history.avoided == set("bcd")
     assert training.unwanted == ""
 
 
@@ -103,7 +103,7 @@ def test_a_job_avoids_a_node_for_a_day() -> None:
     training.crash("bbb")
     training.seconds += 86400
     training.train(10)
-    assert not training.job.turn.node_history.avoided
+    assert not training.job.scheduling.node_history.avoided
 
 
 @pytest.mark.parametrize(

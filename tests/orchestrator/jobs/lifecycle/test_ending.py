@@ -180,5 +180,5 @@ def test_the_scheduler_does_not_count_on_a_job_that_waits_for_storage(state: A) 
     ],
 )
 def test_how_long_an_outage_keeps_other_jobs_out(reason: str, first_s: float, last_s: float, waits: bool, must_leave: bool) -> None:
-    before = replace(running(), reason=reason, turn=SchedulingStatus(unable_to_save=(NOW - first_s, NOW - last_s)))
+    before = replace(running(), reason=reason, scheduling=SchedulingStatus(unable_to_save=(NOW - first_s, NOW - last_s)))
     assert has_overstayed(look(before, attempt(), seen(waits_for_storage=waits)).job, NOW) is must_leave

@@ -177,7 +177,7 @@ def test_a_job_without_progress_waits_longer_each_time(stalled: int, reason: str
     before = job(S.RECOVERING, stalled=stalled, spec=TWO, failures=failures)
     lost = attempt(A.REMOVING, **LOST | {"reason": reason})
     after = look(before, lost, ABSENT, removed=True).job
-    assert (after.state, after.reason, after.turn.retry_at) == (S.PENDING, "GroupLost", pause_s and NOW + pause_s)
+    assert (after.state, after.reason, after.scheduling.retry_at) == (S.PENDING, "GroupLost", pause_s and NOW + pause_s)
     assert ("a node is gone. The next try is on" in after.message) == bool(pause_s)
     trial = replace(before, spec=spec(restart={"max_infrastructure": 2}, trial={"steps": 5}))
     assert look(trial, lost, ABSENT, removed=True).job.state is (S.FAILED if pause_s else S.PENDING)
@@ -185,9 +185,9 @@ def test_a_job_without_progress_waits_longer_each_time(stalled: int, reason: str
 
 @pytest.mark.parametrize(("left_s", "goes_on"), [(1, True), (900, True), (0, False), (3600, False)])
 def test_a_pause_ends_in_time_or_if_the_clock_jumps_back(left_s: float, goes_on: bool) -> None:
-    before = job(turn=replace(job().turn, retry_at=NOW + left_s))
+    before = job(scheduling=replace(job().scheduling, retry_at=NOW + left_s))
     after = look(before, attempt(A.ENDED, **LOST), None).job
-    assert (after.turn.retry_at, after.look_again_at) == ((NOW + left_s,) * 2 if goes_on else (None, NOW))
+    assert (after.scheduling.retry_at, after.look_again_at) == ((NOW + left_s,) * 2 if goes_on else (None, NOW))
 
 
 @pytest.mark.parametrize(
