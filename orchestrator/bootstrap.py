@@ -93,7 +93,7 @@ class ControlPlane:
     references: DataReferences
     nodes: NodeService
     reconciler: Reconciler
-    leadership: ServerLease
+    lease: ServerLease
     store: SqlStore
     bundles: BundleStore
     layout: StorageLayout
@@ -151,7 +151,7 @@ def assemble_control_plane(
     clock: WallClock,
     storage: str,
     wake: threading.Event,
-    leadership: ServerLease,
+    lease: ServerLease,
     keys: Callable[[bool], Sequence[str]],
     *,
     ranks_may_outlive_ray: bool = False,
@@ -222,7 +222,7 @@ def assemble_control_plane(
         clock,
         layout,
         wake,
-        leadership,
+        lease,
         secrets,
         inventory.refresh_after_attempt,
         ranks_may_outlive_ray=ranks_may_outlive_ray,
@@ -244,7 +244,7 @@ def assemble_control_plane(
         references=references,
         nodes=node_service,
         reconciler=reconciler,
-        leadership=leadership,
+        lease=lease,
         store=store,
         bundles=bundles,
         layout=layout,
@@ -360,7 +360,7 @@ def _assemble_for_ray(
         clock=clock,
         storage=settings.storage,
         wake=wake,
-        leadership=lease,
+        lease=lease,
         keys=partial(secrets_keys, settings),
         ranks_may_outlive_ray=bool(settings.ray_address or settings.cluster_host),
         monitors=make_monitor_client(cluster, settings),

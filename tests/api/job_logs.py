@@ -53,7 +53,7 @@ class Logs:
     def _save(self, **facts: Any) -> None:
         control = self.server.control
         job = control.service.job(self.id)
-        control.store.save_update(JobUpdate(replace(job, **facts), None), control.leadership.require())
+        control.store.save_update(JobUpdate(replace(job, **facts), None), control.lease.require())
 
 
 def restarted(generation: int) -> str:

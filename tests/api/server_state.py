@@ -38,7 +38,7 @@ def store_checkpoints(server: Running, job_id: str, steps: list[int], numbers: i
     known = server.control.store.job(job_id)
     assert known is not None
     server.control.store.save_update(
-        JobUpdate(replace(known, message="trains"), None, checkpoints=tuple(records)), server.control.leadership.require()
+        JobUpdate(replace(known, message="trains"), None, checkpoints=tuple(records)), server.control.lease.require()
     )
     return records
 
@@ -51,4 +51,4 @@ def set_prices(server: Running, *prices: Price) -> None:
 
 def change_job(server: Running, job_id: str, **facts: Any) -> None:
     control = server.control
-    control.store.save_update(JobUpdate(replace(control.service.job(job_id), **facts), None), control.leadership.require())
+    control.store.save_update(JobUpdate(replace(control.service.job(job_id), **facts), None), control.lease.require())

@@ -54,7 +54,7 @@ def metrics(tmp_path_factory: pytest.TempPathFactory, upgraded: Path) -> dict[st
     with serving(folder, upgraded, NoCluster()) as server:
         store, fleet = server.control.store, Fleet()
         store.add_job(new_job(0), submitted(new_job(0)), None, "h")
-        store.save_update(full_step(store.add_job(new_job(1), submitted(new_job(1)), None, "h")[0]), server.control.leadership.require())
+        store.save_update(full_step(store.add_job(new_job(1), submitted(new_job(1)), None, "h")[0]), server.control.lease.require())
         fleet.report(fault())
         del fleet.nodes["n0"]
         store.nodes.save(fleet.look(), None)  # a node that is sick and lost

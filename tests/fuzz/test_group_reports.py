@@ -82,7 +82,7 @@ def mutate_report(report: dict[str, Any], rng: random.Random) -> Any:
 @input_counts
 def test_reports(server: Running, visitor: Visitor, count: int) -> None:  # noqa: F811
     """Each report becomes rows and answers. Only a sample also passes through SQL and HTTP, which takes ten times as long."""
-    store, fence, honest = server.control.store, server.control.leadership.fence, honest_reports()
+    store, fence, honest = server.control.store, server.control.lease.fence, honest_reports()
     Placed(store, fence=fence, success={"steps": 1000})
     for client in (server.http, visitor):  # between two samples, the server may close an idle connection just as we reuse it
         client.headers["Connection"] = "close"

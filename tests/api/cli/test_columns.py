@@ -52,7 +52,7 @@ def jobs(server: Running) -> tuple[str, str]:
             events=tuple(replace(event, message=PROSE) for event in step.events),
             incidents=tuple(replace(incident, evidence=PROSE) for incident in step.incidents),
         )
-        server.control.store.save_update(said, server.control.leadership.require())
+        server.control.store.save_update(said, server.control.lease.require())
         ids.append(job.id)
     return ids[0], ids[1]
 

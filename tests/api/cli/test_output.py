@@ -104,5 +104,5 @@ def test_events_are_in_time_order(server: Running, options: tuple[str, ...]) -> 
     now = server.control.clock.now()
     job = trained(server, state=JobState.FAILED, ended_at=now)
     late = (JobEvent(job.id, now, "Recovering", "the effect"), JobEvent(job.id, now - 1, "Failure", "the cause"))
-    server.control.store.save_update(JobUpdate(job, None, late), server.control.leadership.require())
+    server.control.store.save_update(JobUpdate(job, None, late), server.control.lease.require())
     assert re.findall("the (cause|effect)", keepstep("events", job.id, *options).stdout) == ["cause", "effect"]

@@ -72,7 +72,7 @@ def jobs(server: Running) -> tuple[str, str]:
             incidents=tuple(replace(i, evidence=EVIL, hint=EVIL, cause=EVIL, stacks={0: EVIL}) for i in step.incidents),
             checks=tuple(replace(check, problem=EVIL) for check in step.checks),
         )
-        server.control.store.save_update(hostile, server.control.leadership.require())
+        server.control.store.save_update(hostile, server.control.lease.require())
         (work := server.state_dir / "storage/jobs" / job.id / "work").mkdir(parents=True)
         (work / TITLE).touch()
         ids.append(job.id)

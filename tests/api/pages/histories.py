@@ -52,7 +52,7 @@ def trained(server: Running, attempts: int = 2, ranks: int = 32, text: str = "gp
     store.add_job(job, JobEvent(job.id, start, "Submitted", text), None, "")
     for number in range(1, attempts + 1):
         reports = tuple(rank(each, text, step=steps) for each in range(ranks if number == attempts else 2))
-        job = store.save_update(_attempt(job, number, reports, text), server.control.leadership.require())
+        job = store.save_update(_attempt(job, number, reports, text), server.control.lease.require())
     every = np.linspace(1, steps, min(steps, 20_000)).round()
     loss = 2 + 9 / (every + 50) ** 0.3 + np.random.default_rng(0).normal(0, 0.04, len(every))
     metrics = {"loss": loss, text: np.where(every > 0.9 * steps, np.nan, every)}
@@ -82,7 +82,7 @@ def warn(server: Running, job: Job, *events: tuple[str, str, int]) -> Job:
     """Save events, given as (reason, message, generation)."""
     now = server.control.clock.now()
     saved = tuple(JobEvent(job.id, now, reason, text, attempt=job.attempt, generation=generation) for reason, text, generation in events)
-    return server.control.store.save_update(JobUpdate(job, None, saved), server.control.leadership.require())
+    return server.control.store.save_update(JobUpdate(job, None, saved), server.control.lease.require())
 
 
 def add_capacity(server: Running, hours: int, **gpus: int) -> None:

@@ -68,7 +68,7 @@ def add_nodes(server: Running) -> None:
     for listed in (nodes, nodes[:-1]):
         store.save(plan_nodes(NodePlanInput(store.records(), listed, reports=reports), now), None)
     store.save(NodePlan(alarms={"breaker_since": now}), None)
-    store.save_usage(dict.fromkeys(reports, usage), server.control.leadership.require(), now)
+    store.save_usage(dict.fromkeys(reports, usage), server.control.lease.require(), now)
     server.control.nodes.acting_for(make.ANN).cordon("node-7", LONG)
 
 

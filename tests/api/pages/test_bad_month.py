@@ -34,7 +34,7 @@ def list_overview(html: str) -> list[str]:
 
 @pytest.mark.exhaustive
 def test_a_bad_month_reads_in_a_minute(server: Running) -> None:
-    control, fence = server.control, server.control.leadership.require()
+    control, fence = server.control, server.control.lease.require()
     job = replace(control.store.job(server.submit()["id"]), state=JobState.RUNNING, reason="Training")
     events, incidents, losses = [], [], []
     for n in range(400):
@@ -82,7 +82,7 @@ def test_a_bad_month_reads_in_a_minute(server: Running) -> None:
 def test_people_get_plain_words_and_json_keeps_its_values(server: Running) -> None:
     job = server.control.store.job(server.submit()["id"])
     failure = incident(job, kind=FailureClass.UNKNOWN, restored_from=Source.NONE, resumed_step=0)
-    server.control.store.save_update(JobUpdate(job, None, (), incidents=(failure,)), server.control.leadership.require())
+    server.control.store.save_update(JobUpdate(job, None, (), incidents=(failure,)), server.control.lease.require())
     assert re.search(" start .* cause unclear: ", keepstep("incidents", job.id).stdout)
     assert '"none"' in keepstep("incidents", job.id, "--json").stdout
 

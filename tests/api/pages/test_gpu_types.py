@@ -111,7 +111,7 @@ def test_pages_and_prometheus_show_gpu_use(server: Running, cluster: SimCluster,
     control = server.control
     control.reconciler.once()
     gpus = (GpuUsage(0, None, 90, 50, job_id=job_id), GpuUsage(1, None, 30, 50, job_id=job_id), GpuUsage(2, None, 0), GpuUsage(3))
-    control.store.nodes.save_usage({"node0": Usage(gpus=gpus)}, control.leadership.require(), control.clock.now())
+    control.store.nodes.save_usage({"node0": Usage(gpus=gpus)}, control.lease.require(), control.clock.now())
     assert "Use: 60% (30% to 90%). Memory: 50%" in visitor.get(f"/jobs/{job_id}").text
     assert "Use: 40% (0% to 90%)" in visitor.get("/nodes/node0").text
     use = {tuple(dict(labels).values()): value for (name, labels), value in scrape(server).items() if "gpu_utilization" in name}

@@ -73,7 +73,7 @@ def test_a_failed_job_leads_to_its_last_incident(server: Running) -> None:
     now = server.control.clock.now()
     job = trained(server, state=JobState.FAILED, reason="UserError", message="the reason", ended_at=now)
     last = incident(now, job_id=job.id, cause="exception", action=FollowUp.STOP, recovered_at=None, recovery_seconds=None, phases_ms={})
-    server.control.store.save_update(JobUpdate(job, None, incidents=(last,)), server.control.leadership.require())
+    server.control.store.save_update(JobUpdate(job, None, incidents=(last,)), server.control.lease.require())
     assert not missing(page_text(server, job.id), "Rank 1 raised an exception. The job ended", "after 2 h", "See what failed")
     assert "This failure ended the job" in page_text(server, f"{job.id}/incidents/1/0")
 
@@ -81,7 +81,7 @@ def test_a_failed_job_leads_to_its_last_incident(server: Running) -> None:
 def test_an_incident_names_slow_loading_and_invents_no_recovery_time(server: Running) -> None:
     job, phases = trained(server), {"launch": 1000, "load": 75_000, "first_step": 0}
     last = incident(server.control.clock.now(), job_id=job.id, recovery_seconds=None, lost_steps=None, phases_ms=phases)
-    server.control.store.save_update(JobUpdate(job, None, incidents=(last,)), server.control.leadership.require())
+    server.control.store.save_update(JobUpdate(job, None, incidents=(last,)), server.control.lease.require())
     text = page_text(server, f"{job.id}/incidents/1/0")
     assert not missing(text, "own loading took 1 min 15 s of 1 min 16 s", "Script loads")
     assert "back after" not in text
@@ -163,7 +163,7 @@ def test_roles_and_two_incidents_of_one_generation_from_0_3(server: Running) -> 
     job, control = trained(server, attempts=1), server.control
     attempt = replace(control.store.open_jobs()[1][job.id], ranks=(rank(0, role="chief"), rank(1, role="worker")))
     alone = incident(job_id=job.id, generation=1, number=1, action=FollowUp.RESTART_RANK)
-    control.store.save_update(JobUpdate(job, attempt, incidents=(alone,)), control.leadership.require())
+    control.store.save_update(JobUpdate(job, attempt, incidents=(alone,)), control.lease.require())
     assert not missing(page_text(server, job.id), "0 chief", "1 worker")
     assert "/incidents/1/1?number=1" in server.http.get(f"/jobs/{job.id}").text
     assert "Restart of one rank" in page_text(server, f"{job.id}/incidents/1/1?number=1")

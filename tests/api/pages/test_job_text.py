@@ -16,7 +16,7 @@ from workers.contract.messages import GroupEvent, GroupPhase
 
 @pytest.mark.slow
 def test_each_text_of_a_job_is_marked(server: Running, visitor: Visitor) -> None:
-    job = Placed(server.control.store, fence=server.control.leadership.fence)
+    job = Placed(server.control.store, fence=server.control.lease.fence)
     job.report(sheet(startup=1), phase=GroupPhase.PREPARING, message="FORGED", events=(GroupEvent(1, START, "StateChanged", "FORGED"),))
     shown = [re.sub("<[^>]*>", "", visitor.get(path).text) for path in ("/jobs", "/feed", f"/jobs/{job.id}", f"/jobs/{job.id}/events")]
     shown += [CliRunner().invoke(app, [command, job.id]).output for command in ("get", "events")]

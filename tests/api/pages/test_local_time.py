@@ -38,7 +38,7 @@ def test_ticks_are_round_in_the_readers_zone() -> None:
 def test_readers_in_two_zones_do_not_share_a_poll(server: Running, visitor: Visitor) -> None:
     job = trained(server)
     late = (JobEvent(job.id, 7200, "Recovering", "the effect"), JobEvent(job.id, 3600, "Failure", "the cause"))
-    server.control.store.save_update(JobUpdate(job, None, late), server.control.leadership.require())
+    server.control.store.save_update(JobUpdate(job, None, late), server.control.lease.require())
     for cookie, day in (("UTC:0", "Jan 1, 1970"), ("America/Denver:-420", "Dec 31, 1969")):
         visitor.cookies.set(COOKIE, cookie)
         page = visitor.poll(f"/jobs/{job.id}/events").text

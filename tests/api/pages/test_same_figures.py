@@ -49,7 +49,7 @@ def moved_job(server: Running) -> None:
     attempt = make.attempt(job_id=JOB, created_at=start, meter=meter)
     fault = replace(incident(start + 416, job_id=JOB, action=FollowUp.REPLACE), recovered_at=start + 425)
     server.control.store.add_job(job, JobEvent(JOB, start, "Submitted", ""), None, "")
-    server.control.store.save_update(JobUpdate(job, attempt, incidents=(fault,), periods=periods), server.control.leadership.require())
+    server.control.store.save_update(JobUpdate(job, attempt, incidents=(fault,), periods=periods), server.control.lease.require())
 
 
 def read_page(visitor: Visitor, path: str) -> str:

@@ -81,7 +81,7 @@ def fill(server: Running, cluster: SimCluster) -> list[str]:
         folder.mkdir(parents=True)
         (folder / MANIFEST).write_text("{")
         made = checkpoint(job, STEP, url=str(folder))
-        server.control.store.save_update(JobUpdate(known, attempt, events, (incident(job),), (made,)), server.control.leadership.require())
+        server.control.store.save_update(JobUpdate(known, attempt, events, (incident(job),), (made,)), server.control.lease.require())
         if state is JobState.RUNNING:
             group = SimGroup(build_group_spec(known, attempt, server.control.layout), 1, cluster.clock.now(), cluster.dice, cluster.storage)
             cluster.groups[group.key] = group

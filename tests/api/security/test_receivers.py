@@ -52,7 +52,7 @@ class Post:
         control = self.server.control
         failing = JobDecision(control.store.job(self.server.submit(**spec)["id"]), None, self.clock.now())
         failing.set_job_state(JobState.FAILED, "UserError", "private output")
-        return control.store.save_update(failing.build_update(), control.leadership.require()).id
+        return control.store.save_update(failing.build_update(), control.lease.require()).id
 
     def deliver(self, after_s: float = 0.0) -> dict[str, Any]:
         """Return the targets afterwards, by name."""
@@ -115,7 +115,7 @@ def test_a_user_hears_only_about_their_own_jobs(post: Post, team: Team) -> None:
     control = post.server.control
     own = JobDecision(replace(control.store.job(post.server.submit()["id"]), user="ann"), None, post.clock.now())
     own.set_job_state(JobState.FAILED, "UserError", "")
-    control.store.save_update(own.build_update(), control.leadership.require())
+    control.store.save_update(own.build_update(), control.lease.require())
     post.fail()
     control.store.nodes.save(NodePlan(events=[NodeEventRecord("gpu-1", post.clock.now(), "NodeLost", "it left")]), None)
     post.deliver()

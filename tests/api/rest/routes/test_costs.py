@@ -21,7 +21,7 @@ from workers.contract.timesheet import TIMED_BUCKETS, Bucket
 
 @pytest.fixture
 def used(server: Running) -> Running:
-    store, fence = server.control.store, server.control.leadership.require()
+    store, fence = server.control.store, server.control.lease.require()
     spent = sheet(startup=90, productive=25200, data_wait=8640, checkpoint=270, recovery=360, repeated_steps=1440, steps=50_000)
     Placed(store, "job-a", fence, name="resnet", labels={"team": "vision"}).report(spent, **DONE)
     Placed(store, "job-b", fence, name="plain", labels={"team": "speech"}).report(sheet(unmeasured=3600), **DONE)
