@@ -153,9 +153,7 @@ def test_a_pinned_checkpoint_keeps_its_job(yard: Yard) -> None:
     job_id = yard.ended_job(8)
     record = CheckpointRecord(job_id, 1, 0, 10, str(yard.folder(job_id)), 1, 1, 1, time.time(), 0.1)
     store = yard.server.control.store
-    store.save_update(
-        JobUpdate(yard.server.control.service.job(job_id), None, checkpoints=(record,)), yard.server.control.lease.require()
-    )
+    store.save_update(JobUpdate(yard.server.control.service.job(job_id), None, checkpoints=(record,)), yard.server.control.lease.require())
     store.save_pin(job_id, record.url, time.time())
     yard.look(7)
     assert yard.ids() == {job_id}

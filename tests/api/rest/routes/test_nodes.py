@@ -119,9 +119,7 @@ def test_the_webhook_misses_nothing(server: Running, cluster: SimCluster, receiv
     failing.set_job_state(JobState.FAILED, Reason.USER_ERROR, "private output")
     control.store.save_update(failing.build_update(), control.lease.require())
     done = replace(control.store.job(server.submit()["id"]), state=JobState.SUCCEEDED, reason="Completed")
-    control.store.save_update(
-        JobUpdate(done, None, (JobEvent(done.id, control.clock.now(), "Completed", ""),)), control.lease.require()
-    )
+    control.store.save_update(JobUpdate(done, None, (JobEvent(done.id, control.clock.now(), "Completed", ""),)), control.lease.require())
     courier = NotificationDispatcher(control.store.outbox, receivers, clock)
     for receiver.status in (503, 204, 204):
         wait(courier.once())
