@@ -164,12 +164,12 @@ def test_a_delete_by_label_needs_all_jobs_to_have_ended(server: Running) -> None
     assert list_field("name") == ["other"]
 
 
-@pytest.mark.parametrize("verb", ["wait", "cancel", "delete"])
+@pytest.mark.parametrize("verb", ["wait", "cancel", "job delete"])
 @pytest.mark.parametrize(
     ("arguments", "words"), [((), "either one job"), (("a", *LABEL), "either one job"), (LABEL, "no job has sweep=tune")]
 )
 def test_refusals(server: Running, verb: str, arguments: tuple[str, ...], words: str) -> None:
-    done = keepstep(verb, *arguments)
+    done = keepstep(*verb.split(), *arguments)
     assert done.returncode == 2
     assert words in done.stderr
 

@@ -108,8 +108,8 @@ def test_openapi_states_the_limits_and_no_value(server: Running) -> None:
 
 def test_the_command_line_takes_null_from_its_environment(server: Running, tmp_path: Path) -> None:
     path = str(job_file(tmp_path, secrets={"MY_TOKEN": None, "OTHER": VALUE}))
-    for command in ("submit", "plan"):
-        unset = keepstep(command, "-f", path)
+    for command in ("submit", "job plan"):
+        unset = keepstep(*command.split(), "-f", path)
         assert unset.returncode == 2
         assert "secrets.MY_TOKEN: has no value" in unset.stderr
         assert VALUE not in unset.stdout + unset.stderr
