@@ -39,7 +39,7 @@ from orchestrator.database.rows import encode_row
 from orchestrator.database.schema import upgrade_schema
 from orchestrator.database.tables import ATTEMPTS, JOBS
 from orchestrator.database.tables import PROJECTS as PROJECT_TABLE
-from orchestrator.jobs.model.entities import Attempt, ClusterView, GroupPresence, GroupView, Job, JobDependencies
+from orchestrator.jobs.model.entities import Attempt, ClusterView, GroupPresence, GroupView, Job
 from orchestrator.jobs.model.states import AttemptState, JobState
 from orchestrator.jobs.rules.lifecycle.group_spec import build_storage_layout
 from orchestrator.jobs.rules.plan import plan_jobs
@@ -140,7 +140,7 @@ def set_aside(world: ClusterView, kind: str) -> ClusterView:
         waiting = [replace(job, state=JobState.SUSPENDED, reason="Suspended", stop=Stop(StopCause.SUSPEND)) for job in waiting]
     elif kind == "awaiting":
         after = JobSpec.model_validate(fields | {"after": [{"job": running[0].id}]})
-        waiting = [replace(job, spec=after, reason="WaitingForJob", dependencies=JobDependencies((running[0].id,))) for job in waiting]
+        waiting = [replace(job, spec=after, reason="WaitingForJob", awaits=(running[0].id,)) for job in waiting]
     return replace(world, jobs=(*running, *waiting))
 
 

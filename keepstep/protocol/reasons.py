@@ -196,9 +196,9 @@ class EventReason(StrEnum):
     SNAPSHOTS_DEGRADED = "SnapshotsDegraded"
     """snapshots are missing, or they or their parity lack memory or time. Failures cost more"""
     SAVING_OVERDUE = "SavingOverdue"
-    """the job trains, but its snapshots, their parity or its checkpoints have stopped"""
+    """the job trains, but its checkpoints have stopped"""
     SAVING_RESUMED = "SavingResumed"
-    """all that was overdue is being saved again"""
+    """the job gets checkpoints again"""
 
     # Wrong or slow
     DIVERGED = "Diverged"

@@ -106,8 +106,8 @@ def _merge_status_columns() -> None:
     values = ["generation", "step", "restarts", "stalled", "started_at", "look_again_at"]
     values += ["suspended_at", "suspended_s", "longest_pause", "message_source"]
     documents = ["metrics", "failures", "open_incidents", "saving", "pace", "waits", "pause"]
-    documents += ["turn", "chain", "chosen", "protection", "backlog"]
-    renamed = {"turn": "scheduling", "chain": "dependencies"}
+    documents += ["turn", "chain", "chosen", "protection"]
+    renamed = {"turn": "scheduling", "chain": "awaits"}
     op.add_column("jobs", sa.Column("status", sa.Text, nullable=False, server_default="{}"))
     connection = op.get_bind()
     for job in connection.execute(sa.text("SELECT * FROM jobs")).mappings().all():
@@ -116,7 +116,7 @@ def _merge_status_columns() -> None:
         status = ",".join(f'"{renamed.get(name, name)}":{text}' for name, text in texts.items())
         statement = sa.text("UPDATE jobs SET status = :status WHERE id = :id")
         connection.execute(statement, {"status": f"{{{status}}}", "id": job["id"]})
-    for name in (*values, *documents):
+    for name in (*values, *documents, "backlog"):
         op.execute(f"ALTER TABLE jobs DROP COLUMN {name}")
 
 
@@ -375,7 +375,7 @@ def _detach_jobs(winners: dict[str, str], unfinished_ids: set[str]) -> None:
             # The sweep's jobs may still run, so the end of its row must cancel a waiting job, and not start it.
             if condition["job"] in unfinished_ids:
                 condition["state"] = "succeeded"
-        chain = {"awaits": json.loads(job.chain).get("awaits", [])}
+        chain = json.loads(job.chain).get("awaits", [])
         _update_job(job_id, {"spec": json.dumps(spec), "chain": json.dumps(chain)})
 
 

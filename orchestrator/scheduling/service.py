@@ -59,7 +59,7 @@ class JobPlanner(ScopedService):
         # Two things can keep the job out of the queue: jobs that it waits for, and a cost limit.
         if spec.after:
             job = chains.decide_chained_job(job, self._store.find_awaited_jobs([job]), now).job
-            if job.dependencies.awaits:
+            if job.awaits:
                 return WaitExplanation(Reason(job.reason), job.message)
         stop = find_cost_stop(job, projects, now)
         if stop is not None:

@@ -228,7 +228,7 @@ class Run:
                 self._wait("a job leaves a slow node", lambda: self.job(job_id).scheduling.node_history.avoided)
             case "full":
                 self.cluster.storage.full.add(job_id)
-                self._wait("overdue checkpoints warn", lambda: self.job(job_id).backlog.overdue_since)
+                self._wait("overdue checkpoints warn", lambda: self.job(job_id).save_lag.overdue_since)
         self.cluster.flaws |= flaws
         self.dice.faults = True
 

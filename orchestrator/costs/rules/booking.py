@@ -145,8 +145,8 @@ def _close_periods(attempt: Attempt, meter: AttemptMeter) -> AttemptMeter:
 
 def waits_until(job: Job, attempt: Attempt | None, now: float) -> WaitTimes:
     """Return the job's waits, including the current one. ``attempt``: its newest."""
-    # Waiting for other jobs to end (``dependencies.awaits``) does not count as time in the queue.
-    if job.state is JobState.PENDING and not job.dependencies.awaits:
+    # Waiting for other jobs to end (``awaits``) does not count as time in the queue.
+    if job.state is JobState.PENDING and not job.awaits:
         return replace(
             job.waits, queued_s=job.waits.queued_s + max(0.0, now - waiting_since(job, attempt))
         )

@@ -38,16 +38,6 @@ IdleGpus = dict[str, list[int]]  # node id -> numbers of the GPUs that a job lea
 
 
 @dataclass(frozen=True)
-class JobDependencies:
-    """The state of the jobs that must end before this one starts.
-
-    ``awaits``: ids of the jobs in ``after`` that have not ended.
-    """
-
-    awaits: tuple[str, ...] = ()
-
-
-@dataclass(frozen=True)
 class AwaitedJob:
     """A job that another one awaits."""
 
@@ -67,40 +57,19 @@ class JobPause:
     reported_at: float | None = None
 
 
-class SaveTier(StrEnum):
-    SNAPSHOTS = "snapshots"
-    PEERS = "peers"
-    CHECKPOINTS = "checkpoints"
-
-
 @dataclass(frozen=True)
 class SaveLag:
-    """What has happened since one tier got ``saved_step``. Seconds are training time."""
+    """The training from the newest checkpoint to ``counted_step``. Seconds are training time."""
 
     saved_step: int = 0
+    counted_step: int | None = None
     steps: int = 0
     seconds: float = 0.0
     written: int = 0  # most bytes of any write
     idle_s: float = 0.0  # since ``written`` grew
+    write_s: float = 0.0  # of the slowest checkpoint so far
     cause: str = ""  # the job's last error
-    is_overdue: bool = False
-
-
-@dataclass(frozen=True)
-class SaveBacklog:
-    """How far saving is behind training, as of ``step``.
-
-    ``write_s``: of the slowest checkpoint. See ``overdue_saves``.
-    """
-
-    lags: dict[SaveTier, SaveLag] = field(default_factory=dict)
-    step: int | None = None
-    write_s: float = 0.0
     overdue_since: float | None = None
-
-    @property
-    def lacks_checkpoints(self) -> bool:
-        return self.lags.get(SaveTier.CHECKPOINTS, SaveLag()).is_overdue
 
 
 @dataclass(frozen=True, slots=True)
@@ -147,7 +116,7 @@ class Job:
     open_incidents: tuple[Incident, ...] = ()
     unreachable_since: float | None = None
     pause: JobPause = JobPause()
-    backlog: SaveBacklog = field(default_factory=SaveBacklog)
+    save_lag: SaveLag = SaveLag()
     # First time RUNNING, or when its ranks began if they ended before.
     started_at: float | None = None
     ended_at: float | None = None
@@ -160,7 +129,7 @@ class Job:
     user: str = "admin"  # who submitted it
     chosen: tuple[str, ...] = ()  # dotted names of the spec's fields that the server chose
     scheduling: SchedulingStatus = field(default_factory=SchedulingStatus)
-    dependencies: JobDependencies = field(default_factory=JobDependencies)
+    awaits: tuple[str, ...] = ()  # ids of the jobs in ``after`` that have not ended
     cost_limit: CostLimit | None = None
     message_source: str = CONTROL  # as for an event
     protection: ProtectionState = field(default_factory=ProtectionState)

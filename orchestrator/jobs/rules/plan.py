@@ -169,7 +169,7 @@ def _decide_one_job(
     group_key = (job.id, job.attempt)
     attempt = cluster.attempts.get(job.id)
     # The job still waits for the jobs in its ``after``.
-    if job.dependencies.awaits and job.state is JobState.PENDING and job.stop is None:
+    if job.awaits and job.state is JobState.PENDING and job.stop is None:
         return chains.decide_chained_job(job, cluster.awaited_jobs, now)
     view = cluster.groups.get(group_key)
     is_removed = group_key in cluster.removed_groups

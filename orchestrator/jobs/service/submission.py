@@ -25,7 +25,7 @@ from orchestrator.clock import WallClock
 from orchestrator.costs.model.cost_limits import CostLimit
 from orchestrator.errors import KeyReusedError, Locked, RefusedError, SourceDeletedError
 from orchestrator.event_log import log_events
-from orchestrator.jobs.model.entities import Job, JobDependencies, JobEvent
+from orchestrator.jobs.model.entities import Job, JobEvent
 from orchestrator.jobs.model.states import JobState
 from orchestrator.jobs.rules.lifecycle.allowed_requests import JobVerb
 from orchestrator.jobs.rules.submission.spec_defaults import list_unset_fields, reopen_resources
@@ -208,7 +208,7 @@ class SubmissionService(ScopedService):
         spec = spec.model_copy(update={"project": spec.project or parent.project})
         # If the parent no longer waits for any job in ``after``, drop that unchanged list. Those
         # jobs have ended, and may be deleted by now.
-        if not parent.dependencies.awaits and spec.after == parent.spec.after:
+        if not parent.awaits and spec.after == parent.spec.after:
             spec = spec.model_copy(update={"after": ()})
         has_new_storage = spec.checkpoint.storage != parent.spec.checkpoint.storage
         return self._validator.admit(spec, new_storage=has_new_storage)
@@ -346,9 +346,7 @@ def new_job(job_id: str, spec: JobSpec, now: float, **facts: Any) -> Job:
         str(Reason.SUBMITTED),
         "waiting for the scheduler",
         now,
-        dependencies=JobDependencies(
-            tuple(dict.fromkeys(condition.job for condition in spec.after))
-        ),
+        awaits=tuple(dict.fromkeys(condition.job for condition in spec.after)),
         cost_limit=None if spec.max_cost is None else CostLimit(spec.max_cost),
         **facts,
     )

@@ -194,7 +194,7 @@ class JobQueries:
 
     def find_awaited_jobs(self, jobs: Iterable[Job]) -> dict[str, AwaitedJob]:
         """Return by id the jobs that ``jobs`` wait for with ``after``, except deleted ones."""
-        ids = sorted({job_id for job in jobs for job_id in job.dependencies.awaits})
+        ids = sorted({job_id for job in jobs for job_id in job.awaits})
         query = select(JOBS.c.id, JOBS.c.name, JOBS.c.state)
         return {
             job_id: AwaitedJob(name, JobState(state))

@@ -35,5 +35,5 @@ def explain_parallel_limits(jobs: Iterable[Job]) -> dict[str, WaitExplanation]:
 
 def _wants_turn(job: Job) -> bool:
     if job.state is JobState.PENDING:
-        return job.stop is None and not job.dependencies.awaits
+        return job.stop is None and not job.awaits
     return job.state is not JobState.SUSPENDED and not job.state.final

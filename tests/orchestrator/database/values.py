@@ -16,9 +16,7 @@ from orchestrator.jobs.model.entities import (
     JobEvent,
     JobPause,
     ReportIntake,
-    SaveBacklog,
     SaveLag,
-    SaveTier,
     TrackedCheckpoint,
 )
 from orchestrator.jobs.model.pace import JobPace, ProgressTotals, SnapshotLag
@@ -166,7 +164,8 @@ def full_step(job: Job) -> JobUpdate:
         failures=(failure, replace(failure, step=None)),
         restarts=4,
         stalled=1,
-        backlog=SaveBacklog({SaveTier.PEERS: SaveLag(3, 14, 0.5, cause="é", is_overdue=True)}, 17, 2.0, T0),
+        save_lag=SaveLag(3, 17, 14, 0.5, write_s=2.0, cause="é", overdue_since=T0),
+        awaits=("job-aaaaaaaaaaaa",),
         checkpoint_step=40,
         open_incidents=(incident(job),),
         unreachable_since=T0 + 0.5,

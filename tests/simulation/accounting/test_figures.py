@@ -81,11 +81,11 @@ def test_nodes_are_lost_during_a_suspend(run: Run) -> None:
 def test_a_full_storage_is_one_episode_also_across_a_restart(run: Run) -> None:
     group = training(run, nodes=2)
     run.cluster.storage.full.add(run.jobs[0])
-    until(run, lambda: job(run).backlog.overdue_since, 1200)
+    until(run, lambda: job(run).save_lag.overdue_since, 1200)
     group.rank_fails("kill", run.clock.at)
     run.wait(20)
     run.cluster.storage.full.clear()
-    until(run, lambda: not job(run).backlog.overdue_since)
+    until(run, lambda: not job(run).save_lag.overdue_since)
     overdue, resumed = (event for event in run.store.events(run.jobs[0], 1000, None)[0] if event.reason.startswith("Saving"))
     assert (overdue.reason, overdue.source, resumed.reason) == ("SavingOverdue", "attempt-1", "SavingResumed")
     assert "Last error: " in overdue.message

@@ -93,7 +93,7 @@ def _is_over(warning: JobEvent, job: Job, warnings: Sequence[JobEvent]) -> bool:
     if warning.reason in CURED_BY:
         return is_cured(warning.reason, job, warnings)
     # Saving is not overdue now, or this warning is older than the current trouble.
-    since = job.backlog.overdue_since
+    since = job.save_lag.overdue_since
     return warning.reason == EventReason.SAVING_OVERDUE and (since is None or warning.at < since)
 
 

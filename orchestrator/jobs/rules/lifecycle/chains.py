@@ -2,8 +2,8 @@
 
 Invariant: only the stored final state of a parent counts. A restart or a suspension is not an end.
 
-A parent is a job that another one names in ``after``. ``job.dependencies.awaits`` has the ids of
-the parents that have not ended yet.
+A parent is a job that another one names in ``after``. ``job.awaits`` has the ids of the parents
+that have not ended yet.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from dataclasses import replace
 
 from keepstep.protocol.reasons import Reason
 from orchestrator.jobs.model.actions import JobUpdate
-from orchestrator.jobs.model.entities import AwaitedJob, Job, JobDependencies, JobEvent
+from orchestrator.jobs.model.entities import AwaitedJob, Job, JobEvent
 from orchestrator.jobs.model.states import FINAL, JobState
 
 ACCEPTED_END_STATES = {
@@ -29,9 +29,7 @@ def decide_chained_job(job: Job, parents: Mapping[str, AwaitedJob], now: float) 
 
     ``parents``: those jobs by id, without deleted ones.
     """
-    awaited = [
-        condition for condition in job.spec.after if condition.job in job.dependencies.awaits
-    ]
+    awaited = [condition for condition in job.spec.after if condition.job in job.awaits]
     for condition in awaited:
         parent = parents.get(condition.job)
         if parent is None:
@@ -50,7 +48,7 @@ def decide_chained_job(job: Job, parents: Mapping[str, AwaitedJob], now: float) 
         )
         return _build_update(job, cancelled, now)
     unmet = [condition for condition in awaited if not parents[condition.job].state.final]
-    dependencies = JobDependencies(tuple(condition.job for condition in unmet))
+    awaits = tuple(condition.job for condition in unmet)
     if not unmet:
         text = "the jobs in `after` have ended; waiting for the scheduler"
         # The job has waited for its parents since its submit, except while it was suspended.
@@ -58,7 +56,7 @@ def decide_chained_job(job: Job, parents: Mapping[str, AwaitedJob], now: float) 
         # ``resumed_at`` makes its wait for nodes count from now.
         released = replace(
             job,
-            dependencies=dependencies,
+            awaits=awaits,
             reason=Reason.SUBMITTED,
             message=text,
             resumed_at=now,
@@ -71,13 +69,13 @@ def decide_chained_job(job: Job, parents: Mapping[str, AwaitedJob], now: float) 
     )
     more = f", and for {len(unmet) - NAMED} more" if len(unmet) > NAMED else ""
     text = f"waits until {names}{more}"
-    waiting = replace(job, dependencies=dependencies, reason=Reason.WAITING_FOR_JOB, message=text)
+    waiting = replace(job, awaits=awaits, reason=Reason.WAITING_FOR_JOB, message=text)
     return _build_update(job, waiting, now)
 
 
 def _build_update(before: Job, job: Job, now: float) -> JobUpdate:
     """Return the update from ``before`` to ``job``. A new reason or dependency gets an event."""
-    is_news = (job.reason, job.dependencies) != (before.reason, before.dependencies)
+    is_news = (job.reason, job.awaits) != (before.reason, before.awaits)
     events = (JobEvent(job.id, now, str(job.reason), job.message),) if is_news else ()
     return JobUpdate(
         replace(job, reason=str(job.reason)), attempt=None, events=events, changed=job != before

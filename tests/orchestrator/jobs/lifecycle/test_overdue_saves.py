@@ -22,22 +22,18 @@ StepOf = Callable[[int], int]
 
 
 def train(
-    memory: StepOf = int,
-    peers: StepOf = int,
     stored: StepOf = lambda step: step // 100 * 100,
     written: StepOf = lambda step: 0,
     steps: Iterable[int] = range(20, 1000, 20),
     step_s: float = 1.0,
-    auto_every: int = 1,
-    nodes: int = 2,
     level: ProtectionLevel = ProtectionLevel.SNAPSHOTS,
     **checkpoint: Any,
 ) -> list[JobUpdate]:
     """Return the decisions with events. Reports are an hour apart, which must not matter."""
     decided, found = JobUpdate(running(spec=spec(checkpoint={"every_steps": 100, "every_seconds": 600} | checkpoint)), attempt()), []
     for version, step in enumerate(steps, 1):
-        facts = {"safe": SafeSteps(step, memory(step), peers(step)), "save_costs": MeasuredSaves(auto_every, 0.01, 0.001)}
-        ranks = tuple(RankReport(n, n, f"n{n}", 0, 0, 1, RankState.RUNNING, step_seconds=step_s, **facts) for n in range(nodes))
+        facts = {"safe": SafeSteps(step, step, step), "save_costs": MeasuredSaves(1, 0.01, 0.001)}
+        ranks = tuple(RankReport(n, n, f"n{n}", 0, 0, 1, RankState.RUNNING, step_seconds=step_s, **facts) for n in range(2))
         view = seen(
             version=version, ranks=ranks, step=step, checkpoint_step=stored(step), 
             saving=SaveProgress(1, written(step), 10**6) if written(step) else None,
@@ -58,25 +54,18 @@ def stops(first: int, last: int = 10**6) -> StepOf:
         pytest.param({}, [], id="healthy"),
         pytest.param({"stored": stops(100, 700)}, [320, 700], id="checkpoints"),
         pytest.param({"stored": stops(0)}, [240], id="never a checkpoint"),
-        pytest.param({"memory": stops(100, 700)}, [420, 700], id="snapshots"),
-        pytest.param({"peers": stops(100, 700)}, [420, 700], id="parity"),
-        pytest.param({"stored": stops(100, 600), "memory": stops(100, 700)}, [320, 700], id="one episode"),
         pytest.param({"stored": lambda step: step // 400 * 400}, [240, 400, 620, 800], id="two episodes"),
         pytest.param({"stored": lambda step: 15 if step < 500 else 5}, [240], id="a rollback saves nothing"),
         pytest.param({"stored": lambda step: 100, "steps": [*range(100, 221, 20)] * 2}, [], id="repeated steps count once"),
         pytest.param({"stored": stops(100), "steps": [*range(100, 221, 20), *range(160, 400, 20)]}, [320], id="a restart hides nothing"),
-        pytest.param({"peers": stops(0), "nodes": 1}, [], id="one node"),
         pytest.param({"stored": stops(100), "step_s": 0.01}, [], id="only seconds are at risk"),
         pytest.param({"stored": stops(100), "written": int}, [], id="a slow write"),
-        pytest.param({"stored": stops(100), "memory": stops(100), "written": int}, [], id="a write holds the second slot"),
         pytest.param({"stored": stops(100), "written": lambda step: step % 60}, [320], id="writes that fail halfway"),
         pytest.param({"stored": stops(100), "every_steps": None, "every_seconds": None}, [], id="no checkpoints wanted"),
         pytest.param({"stored": stops(100), "every_steps": None, "every_seconds": 300}, [720], id="by time"),
         pytest.param({"stored": stops(0), "every_steps": "auto"}, [100], id="the first of auto"),
-        pytest.param({"memory": stops(100), "auto_every": 512}, [], id="auto with slow snapshots"),
-        pytest.param({"memory": stops(100), "snapshot_every_steps": 900}, [], id="rare snapshots"),
+        pytest.param({"steps": [20, 90_000], "stored": stops(0), "step_s": 2.0}, [], id="the server was down"),
         pytest.param({"steps": [20, *[40] * 30, 60]}, [], id="a long evaluation"),
-        pytest.param({"steps": [20, 90_000], "memory": stops(0)}, [], id="the server was down"),
         pytest.param({"stored": stops(0), "level": ProtectionLevel.OWN_CHECKPOINTS}, [], id="a stage without snapshots"),
     ],
 )
@@ -92,10 +81,3 @@ def test_the_owner_learns_the_risk_and_the_end() -> None:
     assert [select_job_warnings(each.job, begun.events)[0].message.startswith("This is over") for each in (begun, ended)] == [False, True]
     assert build_job_notifications(ended) == []
     assert not {"SavingOverdue", "SavingResumed"} & EVENT_REASONS  # a job cannot forge them
-
-
-def test_overdue_parity_does_not_hide_overdue_checkpoints() -> None:
-    parity, both = train(peers=stops(100), stored=stops(600))
-    (second,) = build_job_notifications(both)
-    assert "its checkpoints and its copies" in second.text
-    assert not any("This is over" in warning.message for warning in select_job_warnings(both.job, parity.events + both.events))
