@@ -1,8 +1,10 @@
 """Adapt the data of release 0.3 to what release 0.4 adds and removes."""
 
+import itertools
 import json
 import logging
 import time
+from collections.abc import Sequence
 from typing import Any
 
 import sqlalchemy as sa
@@ -290,15 +292,16 @@ def _merge_verification_bucket(part: dict[str, Any]) -> dict[str, Any]:
 def _dissolve_sweeps_and_studies() -> None:
     """Turn their members into labeled jobs, and their own rows into ended jobs without attempts."""
     connection = op.get_bind()
-    owners = connection.execute(sa.text("SELECT * FROM jobs WHERE kind != 'job'")).all()
+    owners = connection.execute(sa.text("SELECT * FROM jobs WHERE kind != 'job' ORDER BY created_at, id")).all()
     best_members = {owner.id: json.loads(owner.set_state)["best"] for owner in owners}
     winners = {owner_id: best["job_id"] for owner_id, best in best_members.items() if best}
     unfinished = [owner for owner in owners if owner.state not in FINAL]
+    label_by_owner = _choose_labels(owners)
     for owner in owners:
         for member in connection.execute(sa.text("SELECT * FROM jobs WHERE member_of = :id"), {"id": owner.id}).all():
-            _release_member(member, owner)
+            _release_member(member, owner, label_by_owner[owner.id])
     for owner in unfinished:
-        _end_unfinished(owner)
+        _end_unfinished(owner, label_by_owner[owner.id])
     _detach_jobs(winners, {owner.id for owner in unfinished})
     for owner_id, winner_id in winners.items():
         # Keep the best member's outputs for the jobs that named its sweep.
@@ -320,16 +323,29 @@ def _dissolve_sweeps_and_studies() -> None:
     op.create_index("ix_events_reason_at", "events", ["reason", "at"])
 
 
-def _release_member(member: sa.Row[Any], owner: sa.Row[Any]) -> None:
+def _choose_labels(owners: Sequence[sa.Row[Any]]) -> dict[str, str]:
+    """Return a label value for each sweep or study, by id. Equal names get .2, .3, because commands act on all jobs of a label."""
+    owner_by_value: dict[str, str] = {}
+    for owner in owners:
+        candidates = itertools.chain([owner.name], (f"{owner.name[:190]}.{number}" for number in itertools.count(2)))
+        owner_by_value[next(value for value in candidates if value not in owner_by_value)] = owner.id
+    return {owner_id: value for value, owner_id in owner_by_value.items()}
+
+
+def _release_member(member: sa.Row[Any], owner: sa.Row[Any], label_value: str) -> None:
     """Give a member its label, and the limits and requests that its sweep or study applied to it."""
     connection = op.get_bind()
     spec = json.loads(member.spec)
     sweep = json.loads(owner.spec).get("sweep")
-    label = {"job": member.id, "key": owner.kind, "value": owner.name}
+    label = {"job": member.id, "key": owner.kind, "value": label_value}
     connection.execute(sa.text("DELETE FROM labels WHERE job_id = :job AND key = :key"), label)
     connection.execute(sa.text("INSERT INTO labels (job_id, key, value) VALUES (:job, :key, :value)"), label)
     connection.execute(sa.text("UPDATE periods SET name = :name WHERE job_id = :job"), {"job": member.id, "name": member.name})
-    spec["labels"] = dict([*spec.get("labels", {}).items()][:63]) | {owner.kind: owner.name}  # a spec has at most 64
+    # Only the owner had references to the data that their common spec names by path.
+    inherit = """INSERT INTO data_references (job_id, kind, source, checkpoint)
+        SELECT :member, kind, source, checkpoint FROM data_references WHERE job_id = :owner ON CONFLICT DO NOTHING"""
+    connection.execute(sa.text(inherit), {"member": member.id, "owner": owner.id})
+    spec["labels"] = dict([*spec.get("labels", {}).items()][:63]) | {owner.kind: label_value}  # a spec has at most 64
     if sweep:
         spec["max_parallel"] = {"label": "sweep", "jobs": sweep["max_parallel"]}
     changes: dict[str, Any] = {"spec": json.dumps(spec)}
@@ -349,12 +365,12 @@ def _release_member(member: sa.Row[Any], owner: sa.Row[Any]) -> None:
     _update_job(member.id, changes)
 
 
-def _end_unfinished(owner: sa.Row[Any]) -> None:
+def _end_unfinished(owner: sa.Row[Any], label_value: str) -> None:
     """Cancel the row of an unfinished sweep or study. Its message and the log say what is left to do."""
     state = json.loads(owner.set_state)
     message = "release 0.4 has cancelled this study; run `keepstep study` again"
     if owner.kind == "sweep":
-        message = f"release 0.4 has turned this sweep into ordinary jobs with the label sweep={owner.name}"
+        message = f"release 0.4 has turned this sweep into ordinary jobs with the label sweep={label_value}"
         if state["started"] < state["total"]:
             message += f". Its jobs {state['started']} to {state['total'] - 1} were never created; submit their values again"
     logging.getLogger(__name__).warning("%s (%s) of user %s: %s", owner.name, owner.id, owner.user, message)

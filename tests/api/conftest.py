@@ -207,14 +207,16 @@ def serving(folder: Path, upgraded: Path, cluster: Any, provider: OidcProvider |
     assert running.up.wait(20)
     address = f"http://127.0.0.1:{running.port}"
     headers = {"Authorization": f"Bearer {TOKEN}"}
-    with (
-        acting_as_job_users(JobUsers(store.projects).find),
-        httpx.Client(base_url=address, headers=headers, trust_env=False, verify=False, timeout=30) as http,  # certificates load slowly
-    ):
-        yield Running(address, control, http, folder)
-    running.stop_request.set_result(None)
-    thread.join(20)
-    store.close()
+    try:
+        with (
+            acting_as_job_users(JobUsers(store.projects).find),
+            httpx.Client(base_url=address, headers=headers, trust_env=False, verify=False, timeout=30) as http,  # certificates load slowly
+        ):
+            yield Running(address, control, http, folder)
+    finally:
+        running.stop_request.set_result(None)
+        thread.join(20)
+        store.close()
 
 
 @pytest.fixture

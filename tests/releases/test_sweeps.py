@@ -35,6 +35,7 @@ from orchestrator.jobs.store.sql_store import SqlStore
 from orchestrator.settings import ServerSettings
 from tests.api.conftest import NoCluster, serving
 from tests.orchestrator.database.conftest import postgres  # noqa: F401, a fixture for here too
+from tests.releases.upgrades import upgrade_with
 from tests.simulation.clock import SimClock
 
 pytestmark = pytest.mark.slow
@@ -93,6 +94,24 @@ def test_running_members_go_on_within_their_limits(store: SqlStore) -> None:
     assert job.spec.max_parallel is not None
     assert job.spec.max_parallel.jobs == 2
     assert job.cost_limit == CostLimit(1000)
+
+
+def test_a_members_share_of_the_cost_limit_can_change(store: SqlStore) -> None:
+    store.limits.save(find(store, "running-0"), CostLimit(7), [])
+    assert find(store, "running-0").cost_limit == CostLimit(7)
+
+
+def test_sweeps_of_one_name_get_different_labels(tmp_path: Path) -> None:
+    change = "UPDATE jobs SET name = 'halving' WHERE name = 'running'"
+    query = "SELECT DISTINCT value FROM labels WHERE key = 'sweep' AND value LIKE 'halving%' ORDER BY value"
+    assert upgrade_with(tmp_path, change, query, "sweeps.db") == ["halving", "halving.2"]
+
+
+def test_members_keep_the_data_that_their_sweep_named_by_path(tmp_path: Path) -> None:
+    change = """INSERT INTO data_references (job_id, kind, source, checkpoint)
+        SELECT id, 'inputs', 'job-x', '' FROM jobs WHERE name = 'running' """
+    query = "SELECT name FROM jobs JOIN data_references ON job_id = id WHERE source = 'job-x' ORDER BY name"
+    assert upgrade_with(tmp_path, change, query, "sweeps.db") == ["running", "running-0", "running-1"]
 
 
 def test_an_unfinished_sweep_names_the_jobs_that_were_never_created(store: SqlStore) -> None:

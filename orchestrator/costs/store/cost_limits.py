@@ -6,7 +6,8 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any, TypeVar
 
-from sqlalchemy import Engine, update
+from pydantic import TypeAdapter
+from sqlalchemy import Engine, select, update
 
 from orchestrator.accounts.model.projects import Project
 from orchestrator.costs.model.cost_limits import CostLimit
@@ -20,6 +21,7 @@ from orchestrator.notifications.rules.messages import Notification
 from orchestrator.notifications.store import add_notifications
 
 OwnerT = TypeVar("OwnerT", Job, Project)
+_LIMIT = TypeAdapter[CostLimit | None](CostLimit | None)
 
 
 class SqlCostLimits:
@@ -56,19 +58,18 @@ class SqlCostLimits:
             table = PROJECTS
             is_owner = PROJECTS.c.name == owner.name
         changed = replace(owner, **changes)
-        old_json = encode_row(table, owner, ["cost_limit"])["cost_limit"]
         new_json = encode_row(table, changed, ["cost_limit"])["cost_limit"]
-        # A project has no version, so compare the stored JSON itself.
-        update_if_unchanged = (
-            update(table)
-            .where(is_owner, table.c.cost_limit == old_json)
-            .values(cost_limit=new_json, **new_version)
-        )
+        stored_limit = select(table.c.cost_limit).where(is_owner).with_for_update()
         with write_transaction(self._engine) as connection:
             if fence is not None:
                 guard_lease(connection, fence)
-            if not connection.execute(update_if_unchanged).rowcount:
+            # A project has no version, so compare the limit itself.
+            old_json = connection.scalar(stored_limit)
+            if old_json is None or _LIMIT.validate_json(old_json) != owner.cost_limit:
                 return None
+            connection.execute(
+                update(table).where(is_owner).values(cost_limit=new_json, **new_version)
+            )
             if isinstance(owner, Job):  # projects have no events
                 insert_events(connection, owner, events)
             add_notifications(connection, notifications)

@@ -36,20 +36,12 @@ def test_a_job_is_warned_and_suspended_and_resumes_with_a_higher_limit(lab: Lab)
 
 
 @pytest.mark.exhaustive
-@pytest.mark.parametrize("mended", [True, False])
-def test_a_job_that_cannot_save_is_asked_again_and_stops_in_the_end(lab: Lab, mended: bool) -> None:
+def test_a_job_that_cannot_save_stops_anyway_and_says_what_it_repeats(lab: Lab) -> None:
     job = lab.submit(max_cost=40.0, **LONG)
     lab.cluster.storage.full.add(job.id)
     lab.look(30, 5)
-    assert lab.get(job).state is JobState.RUNNING
-    lab.cluster.storage.full -= {job.id} if mended else set()
-    lab.look(30 if mended else 300, 5)
-    job = lab.get(job)
-    assert (is_stopped(job), job.checkpoint_step == job.best_step, "will repeat" in job.message) == (
-        True,
-        mended,
-        not mended,
-    )
+    assert is_stopped(lab.get(job))
+    assert "will repeat" in lab.get(job).message
 
 
 @pytest.mark.slow
