@@ -7,6 +7,7 @@ start fast.
 from __future__ import annotations
 
 import re
+import shlex
 import sys
 from collections.abc import Sequence
 from dataclasses import replace
@@ -243,13 +244,23 @@ def retry(
     _show_choices(new_job, as_json)
     # A bundle is code that the server has stored. A user who names one has chosen the code.
     if "bundle" not in changes:
-        from keepstep.cli.local_code import describe_old_code, describe_old_settings
-
-        # Warn about local changes that the retry does not get.
-        remark = describe_old_code(new_job) if new_code is None else describe_old_settings(new_job)
-        if remark:
-            show.print_remark(remark)
+        _remark_what_retry_keeps(new_job, has_new_code=new_code is not None)
     _print_and_follow(client, new_job, upload, detach, wait_for, as_json)
+
+
+def _remark_what_retry_keeps(new_job: Job, has_new_code: bool) -> None:
+    """Say which local edits a retry does not get: those of the job file, or those of the code."""
+    if has_new_code:
+        show.print_remark(
+            f"the retry runs `{shlex.join(new_job['spec']['command'])}` with your new code. "
+            "It reads no job file, so change settings with --set FIELD=VALUE"
+        )
+    elif new_job["spec"]["bundle"]:
+        show.print_remark(
+            "the retry runs the job's old code. If you have changed it, "
+            f"run `keepstep cancel {new_job['id']}`, "
+            f"then `keepstep retry {new_job['parent']} --working-dir FOLDER`"
+        )
 
 
 def show_plan_warnings(job_plan: Plan, loaded: LoadedJobSpec) -> None:

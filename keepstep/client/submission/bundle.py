@@ -14,11 +14,10 @@ import stat
 import tempfile
 import zipfile
 from dataclasses import dataclass
-from pathlib import Path
 from typing import IO
 
 from keepstep.client.errors import BadInput
-from keepstep.client.submission.file_selection import FolderSurvey, IncludedFile, survey_folder
+from keepstep.client.submission.file_selection import FolderSurvey, IncludedFile
 from keepstep.common.formatting.units import format_mib
 from keepstep.common.validation.limits import MAX_ENTRIES, MAX_PACKED, MAX_UNPACKED
 
@@ -32,11 +31,6 @@ class PackedBundle:
 
     sha256: str
     file: IO[bytes]
-
-
-def pack_folder(folder: Path) -> PackedBundle:
-    """Pack a folder into a bundle. Raises BadInput."""
-    return pack_survey(check_bundle_limits(survey_folder(folder)))
 
 
 def pack_survey(survey: FolderSurvey) -> PackedBundle:

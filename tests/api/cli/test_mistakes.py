@@ -52,22 +52,19 @@ def test_the_page_names_the_same_command(server: Running, failed: str) -> None:
         assert f"<code>keepstep retry {failed} --working-dir .</code>" in visitor.get(f"/jobs/{failed}").text
 
 
-def test_retry_says_when_the_code_has_changed(failed: str, script: Path) -> None:
-    assert keepstep("retry", failed, "-d").stderr == ""
+def test_a_retry_with_the_old_code_names_the_commands_that_send_new_code(failed: str, script: Path) -> None:
     script.write_text("print(1)")
     stale = keepstep("retry", failed, "-d")
-    assert "this folder differs" in stale.stderr
     cancel, retry = re.findall(r"`keepstep (.+?)`", stale.stderr)
     assert cancel == f"cancel {stale.stdout.strip()}"
-    fixed = keepstep(*retry.split(), "-d")
-    assert "old code" not in fixed.stderr
-    assert "runs `python train.py` with your new code. It reads no job file" in fixed.stderr
+    fixed = keepstep(*retry.replace("FOLDER", ".").split(), "-d")
     assert Client().get(fixed.stdout.strip())["spec"]["bundle"] != Client().get(failed)["spec"]["bundle"]
 
 
-def test_retry_does_not_suggest_uploading_an_unrelated_folder(failed: str, script: Path) -> None:
-    script.unlink()
-    assert keepstep("retry", failed, "-d").stderr.endswith("--working-dir FOLDER`\n")
+def test_a_retry_with_new_code_says_that_it_reads_no_job_file(failed: str) -> None:
+    remarks = keepstep("retry", failed, "-d", "--working-dir", ".").stderr
+    assert "old code" not in remarks
+    assert "runs `python train.py` with your new code. It reads no job file" in remarks
 
 
 @pytest.mark.parametrize(

@@ -13,10 +13,14 @@ import pytest
 
 from keepstep.client import BadInput
 from keepstep.client.submission import bundle
-from keepstep.client.submission.bundle import PackedBundle, pack_folder
+from keepstep.client.submission.bundle import PackedBundle, check_bundle_limits, pack_survey
 from keepstep.client.submission.file_selection import IncludedFile, survey_folder
 from orchestrator.storage.code_archives import check_bundle
 from workers.preparation.working_dir import prepare_working_dir
+
+
+def pack_folder(folder: Path) -> PackedBundle:
+    return pack_survey(check_bundle_limits(survey_folder(folder)))
 
 
 def fill(folder: Path, **files: str) -> None:
