@@ -218,9 +218,9 @@ def incidents(
         show.print_line(f"Newest: {mark_if_from_job(items[-1]['message'])}")
         if len(items) > 1:
             show.print_line("`keepstep events JOB` describes the earlier ones.")
-    _print_incident_remarks(items)
     if len(items) > FEW_INCIDENTS:
-        _print_incident_summary(items)
+        _print_sums_by_cause(items)
+    _print_incident_remarks(items)
     if stacks:
         for incident in items:
             for rank, text in incident["stacks"].items():
@@ -230,8 +230,12 @@ def incidents(
 def _print_incident_remarks(items: Sequence[Incident]) -> None:
     """Print the newest verification, the newest advice, and all warnings about resumes."""
     verified = [incident for incident in items if incident.get("verification")]
-    if verified:
-        show.print_line(_describe_verification(verified[-1]))
+    if verified and not verified[-1]["warnings"]:  # a warning says more
+        newest = verified[-1]
+        show.print_line(
+            f"Resume after generation {newest['generation']}: {newest['verification']}. "
+            f"{mark_if_from_job(newest['verification_detail'])}"
+        )
     advised = [incident for incident in items if incident["advice"]]
     if advised:
         newest = advised[-1]
@@ -292,51 +296,20 @@ def show_ranks(job: str, as_json: bool, state_dir: Path | None) -> None:
     show.print_table(list(fields_by_column), rows)
 
 
-def _describe_verification(incident: Incident) -> str:
-    result = f"Resume after generation {incident['generation']}: {incident['verification']}"
-    detail = incident["verification_detail"]
-    # The warnings are printed next, so don't repeat a detail that one of them has.
-    is_in_warning = any(warning["message"].startswith(detail) for warning in incident["warnings"])
-    return f"{result}." if is_in_warning else f"{result}. {mark_if_from_job(detail)}"
-
-
-def _print_incident_summary(items: Sequence[Incident]) -> None:
-    """Print the incidents by cause, and whether all have ended well."""
+def _print_sums_by_cause(items: Sequence[Incident]) -> None:
     causes = Counter(i["cause"] for i in items).most_common()
     groups = {cause: [i for i in items if i["cause"] == cause] for cause, _ in causes}
     groups["all"] = list(items)
-    doubtful_resumes = len([incident for incident in items if incident["warnings"]])
     print()
     show.print_table(
-        ["CAUSE", "COUNT", "LOST", "TOOK", "MOST ON"],
+        ["CAUSE", "COUNT", "LOST", "TOOK"],
         [
-            [
-                cause,
-                len(group),
-                _format_lost_steps(group),
-                _format_lost_time(group),
-                _format_most_blamed_node(group),
-            ]
+            [cause, len(group), _format_lost_steps(group), _format_lost_time(group)]
             for cause, group in groups.items()
         ],
     )
     if items[-1]["recovered_at"] is None:
         show.print_line("The job has not recovered from the last one. `keepstep get JOB` says why.")
-    elif doubtful_resumes:
-        show.print_line(
-            f"Resumes that may be wrong: {doubtful_resumes}. Read their warnings above."
-        )
-    else:
-        show.print_line("The job has recovered from all of them, and no resume has a warning.")
-
-
-def _format_most_blamed_node(items: Sequence[Incident]) -> str:
-    """Return "NODE (COUNT)" for the node that these incidents blame most often, or ""."""
-    counts = Counter(i["blamed_node_name"] for i in items if i["blamed_node_name"])
-    if not counts:
-        return ""
-    [(name, count)] = counts.most_common(1)
-    return f"{name} ({count})"
 
 
 def _format_lost_steps(items: Sequence[Incident]) -> str | None:

@@ -75,7 +75,8 @@ def test_a_bad_month_reads_in_a_minute(server: Running) -> None:
     assert (facts.count("Slowdown"), "Slowdown: number 129" in facts, "SavingOverdue: This is over" in facts) == (1, True, True)
     end = "\n".join(keepstep("incidents", job.id).stdout.splitlines()[-10:])
     assert re.search(r"node_lost +100 +at least 100 +at least 5 min", end)
-    assert (end.count("`model` differs"), "Resumes that may be wrong: 1." in end) == (1, True)
+    assert end.count("`model` differs") == 1
+    assert end.splitlines()[-1].startswith("ResumeDiffers: ")
 
 
 @pytest.mark.slow
