@@ -17,6 +17,7 @@ from keepstep.common.formatting.units import (
     format_duration,
     format_number,
     format_percent,
+    format_quantity,
 )
 from keepstep.frameworks.registry import FRAMEWORKS, base_framework
 from keepstep.protocol.reasons import EventReason
@@ -230,8 +231,8 @@ def _check_files(measured: Measurements) -> Check:
         return Check("small files", "ok", figure)
     median_bytes = probe.median_file_bytes or 0
     figure = (
-        f"{'' if probe.walk_complete else 'At least '}{probe.files:,} "
-        f"file{'s' if probe.files > 1 else ''}, typically {format_decimal_bytes(median_bytes)}."
+        f"{'' if probe.walk_complete else 'At least '}{format_quantity(probe.files, 'file')}, "
+        f"typically {format_decimal_bytes(median_bytes)}."
     )
     if probe.read_files_per_second:
         figure += f" One thread reads {format_number(probe.read_files_per_second)} per second."

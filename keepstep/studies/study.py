@@ -6,6 +6,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
+from keepstep.common.formatting.units import format_quantity
 from keepstep.studies.trial import Target, Trial
 
 Spec = dict[str, Any]
@@ -66,7 +67,7 @@ class Reliability(NamedTuple):
     @property
     def note(self) -> str:
         return (
-            f"This cluster had {self.failures} failure{'' if self.failures == 1 else 's'} in "
+            f"This cluster had {format_quantity(self.failures, 'failure')} in "
             f"{self.node_hours:,.1f} node hours of the last 30 days. "
             "Together with a published rate, which counts as one failure, "
             f"KeepStep expects one failure in {self.node_hours_per_failure:,.0f} node hours."

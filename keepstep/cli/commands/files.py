@@ -11,7 +11,7 @@ import typer
 from keepstep.cli.commands.options import AsJson, JobRef, StateDir, connect
 from keepstep.cli.output import show
 from keepstep.cli.output.terminal import raw_stream
-from keepstep.common.formatting.units import format_bytes
+from keepstep.common.formatting.units import format_bytes, format_quantity
 
 
 def files(
@@ -86,5 +86,6 @@ def download(
         show.print_json_items({**file, "saved_as": str(path)} for path, file in saved.items())
     else:
         size = format_bytes(sum(file["bytes"] for file in saved.values()))
-        noun = "file" if len(saved) == 1 else "files"
-        show.print_line(f"Saved and verified {len(saved)} {noun} ({size}) in {folder}")
+        show.print_line(
+            f"Saved and verified {format_quantity(len(saved), 'file')} ({size}) in {folder}"
+        )

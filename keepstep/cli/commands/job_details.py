@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 from keepstep.cli.commands import costs
 from keepstep.cli.output import show
 from keepstep.common.formatting.speed import find_last_step_time, format_speed
+from keepstep.common.formatting.units import format_quantity
 
 if TYPE_CHECKING:
     from keepstep.schemas import Job, Ledger, Rank
@@ -103,8 +104,7 @@ def _describe_nodes(job: Job, ranks: Sequence[Rank]) -> str:
     if not names or job["state"] in ("PENDING", "SUSPENDED"):
         return ""
     more = f" and {len(names) - MAX_NODES} more" if len(names) > MAX_NODES else ""
-    noun = "ranks" if len(ranks) > 1 else "rank"
-    return f"{', '.join(names[:MAX_NODES])}{more} ({len(ranks)} {noun})"
+    return f"{', '.join(names[:MAX_NODES])}{more} ({format_quantity(len(ranks), 'rank')})"
 
 
 def _describe_recovery(job: Job) -> FactRows:

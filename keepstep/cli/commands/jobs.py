@@ -35,6 +35,7 @@ from keepstep.cli.output.follow import follow_logs
 from keepstep.client.client import Client
 from keepstep.client.errors import BadInput, ServerDown
 from keepstep.common.formatting.speed import format_speed
+from keepstep.common.formatting.units import format_quantity
 from keepstep.common.validation.secret_detection import find_secrets
 from keepstep.frameworks.registry import base_framework
 from keepstep.launcher.command import command_line
@@ -573,7 +574,7 @@ def _print_affected_jobs(job_ids: Sequence[str], summary: str, as_json: bool) ->
     if as_json:
         show.print_json({"job_ids": job_ids})
     else:
-        show.print_line(f"{summary} {len(job_ids):,} job{'' if len(job_ids) == 1 else 's'}")
+        show.print_line(f"{summary} {format_quantity(len(job_ids), 'job')}")
 
 
 def suspend(

@@ -23,7 +23,7 @@ from keepstep.cli.output.layout import (
     wrap_text,
 )
 from keepstep.cli.output.terminal import RESET, escape_controls, raw_stream
-from keepstep.common.formatting.units import format_bytes, format_duration
+from keepstep.common.formatting.units import format_bytes, format_duration, format_quantity
 from keepstep.protocol.reasons import RECURRING, mark_if_from_job
 
 if TYPE_CHECKING:
@@ -240,10 +240,8 @@ def print_closing_remarks(job: Job) -> None:
 
 def print_upload_summary(summary: dict[str, Any]) -> None:
     """Print what is uploaded of a working directory, and what each ignore rule leaves out."""
-    files = summary["files"]
-    print_remark(
-        f"upload: {files} file{'' if files == 1 else 's'}, {format_bytes(summary['bytes'])}"
-    )
+    files = format_quantity(summary["files"], "file")
+    print_remark(f"upload: {files}, {format_bytes(summary['bytes'])}")
     for item in summary["left_out"][:MAX_LEFT_OUT]:
         unnamed = item["count"] - len(item["paths"])
         paths = ", ".join(item["paths"]) + (f" and {unnamed} more" if unnamed else "")

@@ -58,7 +58,8 @@ def format_money_with_sign(amount: float, currency: str) -> str:
 
 
 def format_quantity(amount: float, noun: str) -> str:
-    return f"{amount:g} {noun}{'' if amount == 1 else 's'}"
+    """Return "1 node", "0.5 CPUs" or "1,000,000 files"."""
+    return f"{amount:,.10g} {noun}{'' if amount == 1 else 's'}"
 
 
 def format_percent(share: float | None, decimals: int = 0, *, separator: str = " ") -> str:
