@@ -42,6 +42,7 @@ from keepstep.studies.full_run import (
 )
 from keepstep.studies.study import HOUR, Spec, Study, change_sections
 from keepstep.studies.trial import NoAnswerError, Timing, Trial
+from keepstep.system.free_memory import MARGIN
 
 QUESTION = "Is it ready for a long run?"
 # Shares of a step.
@@ -50,7 +51,6 @@ CRITICAL = 0.2
 WARN_SAVING = 0.05
 MANY_FILES = 10_000
 SMALL_BYTES = 1_000_000
-SLOTS = 3  # times its state that a rank keeps in shared memory
 RESUME_STEPS = 40
 HEADROOM = 0.25  # of a limit above the range; about the largest error in docs/benchmarks.md
 UNCHECKED_END = "KeepStep does not check that your script ends at the step that you gave."
@@ -371,9 +371,10 @@ def _check_precision(study: Study) -> Check:
 
 
 def _check_memory(measured: Measurements) -> Check:
-    """Each rank keeps two snapshots, and a third or the parity of another node.
+    """Compare the free memory with the most that snapshots and parity can need.
 
-    If the state is equal on all ranks, a node's ranks share it, so two copies may be enough.
+    A trial does not show whether the state is equal on all ranks. If it is, a node's ranks share it
+    and need no parity, so two copies may be enough.
     """
     name = "memory for snapshots"
     state_bytes = measured.trial.facts.state_bytes
@@ -384,15 +385,29 @@ def _check_memory(measured: Measurements) -> Check:
     if state_bytes is None or free_bytes is None:
         remedy = "Pass the state to `run.restore`." if state_bytes is None else NO_PROBE
         return Check(name, "unknown", "The state was not measured.", remedy)
-    max_bytes = SLOTS * state_bytes * measured.spec["resources"]["processes_per_node"]
+    node_bytes = state_bytes * measured.spec["resources"]["processes_per_node"]
+    max_bytes = round(MARGIN * _count_state_copies(measured.spec) * node_bytes)
     figure = (
         f"Snapshots need up to {format_decimal_bytes(max_bytes)} of shared memory per node, "
         f"and {format_decimal_bytes(free_bytes)} are free."
     )
     if max_bytes <= free_bytes:
         return Check(name, "ok", figure, value=max_bytes)
-    verdict = "warning" if 2 * state_bytes <= free_bytes else "problem"
+    verdict = "warning" if MARGIN * 2 * state_bytes <= free_bytes else "problem"
     return Check(name, verdict, figure, remedy, max_bytes)
+
+
+def _count_state_copies(spec: Spec) -> int:
+    """Return how many times a node keeps its part of a large, sharded state in memory, at most.
+
+    See "Memory for snapshots" in docs/explanation/checkpoints.md.
+    """
+    nodes = spec["resources"]["nodes"]
+    snapshots = 2 if spec["checkpoint"]["snapshot_every_steps"] == "auto" else 3
+    if nodes == 1:
+        return snapshots
+    parity = 2 if nodes == 2 and snapshots == 3 else 1
+    return snapshots + parity
 
 
 def _advise_limit(highest: float) -> float:

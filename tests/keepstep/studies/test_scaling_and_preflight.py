@@ -107,7 +107,7 @@ FAST = {"ranks": 2, "nodes": 2, "bus_bytes_per_second": 1e11, "latency_seconds":
         ({"data_wait": 1.0}, {}, {}, "data loading", "problem", "50 %"),
         ({"data_wait": None}, {}, {}, "data loading", "unknown", "keepstep.data.timed"),
         ({"data_wait": 1.0}, {"files": 10**6, "median_file_bytes": 5000}, {}, "small files", "problem", "1,000,000 files"),
-        ({}, {"shared_memory_free_bytes": 10**9}, {}, "memory for snapshots", "problem", "up to 9 GB"),
+        ({}, {"shared_memory_free_bytes": 10**9}, {}, "memory for snapshots", "problem", "Enlarge /dev/shm"),
         ({}, {}, {}, "checkpoint interval", "problem", "wrote no checkpoint"),
         ({"kill": {"verification": "unverified"}}, {}, {}, "resume", "problem", "could not verify"),
         ({"events": ("NoMixedPrecision",)}, {}, {}, "mixed precision", "ok", "found no mixed precision"),
@@ -119,6 +119,18 @@ def test_preflight(figures: dict[str, Any], probe: dict[str, Any], job: dict[str
     found, _ = concluded("preflight", lambda spec: given, job={"resources": {"nodes": 2}, **job})
     [row] = [row for row in found.tables[0].rows if row[0] == check]
     assert (row[1], words in " ".join(row)) == (verdict, True), row
+
+
+@pytest.mark.parametrize(
+    ("nodes", "every_steps", "needed"),
+    [(1, "auto", "6.6 GB"), (2, "auto", "9.9 GB"), (1, 10, "9.9 GB"), (2, 10, "16.5 GB"), (3, 10, "13.2 GB")],
+)
+def test_preflight_counts_the_snapshots_and_parity_of_a_3_gb_state(nodes: int, every_steps: int | str, needed: str) -> None:
+    given = Figures(probe=PreflightProbe(nodes=nodes, shared_memory_free_bytes=10**11))
+    job = {"resources": {"nodes": nodes}, "checkpoint": {"snapshot_every_steps": every_steps}}
+    found, _ = concluded("preflight", lambda spec: given, job=job)
+    [row] = [row for row in found.tables[0].rows if row[0] == "memory for snapshots"]
+    assert f"up to {needed} " in " ".join(row)
 
 
 @pytest.mark.parametrize(
