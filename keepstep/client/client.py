@@ -12,6 +12,7 @@ import time
 import uuid
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 from itertools import count, islice
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, Any, Literal, cast
@@ -684,11 +685,31 @@ class Client(NodeClient, AccountClient, ReceiverClient):
 
         ``step``: None means the newest that is neither damaged nor ruined by NaN. ``stage``,
         ``rank``: as in ``keepstep.load``. For a while, the folder of ``target`` needs free space
-        for the whole checkpoint. Raises BadInput.
+        for the whole checkpoint. Raises BadInput, and the errors of ``download_checkpoint``.
         """
-        from keepstep.client.checkpoint_export import ExportOptions, export_job
+        from keepstep.client.checkpoint_export import ExportOptions, export_download
 
-        return export_job(self, job, step, Path(target), ExportOptions(part, format, stage, rank))
+        job = self.get(job)["id"]  # a name may soon mean another job
+        step = "latest" if step is None else step
+        newest = self.checkpoints(job)[:1] if step == "latest" else []
+        download = partial(self.download_checkpoint, job, step)
+        try:
+            result = export_download(
+                download, Path(target), ExportOptions(part, format, stage, rank)
+            )
+        except ServerDown as error:
+            # The server breaks a download off at a damaged file, which looks like an outage.
+            text = (
+                f"{error.what}; if this happens again, check for damage with `keepstep "
+                f"job checkpoints verify {job} {step}`"
+            )
+            raise ServerDown(text, error.nothing_listens) from error
+        if newest and (newest[0]["problem"] or newest[0]["ruined"]):
+            result["warnings"].append(
+                f"step {newest[0]['step']} is damaged or ruined by NaN, "
+                f"so you get step {result['step']}"
+            )
+        return result
 
     # Costs
 

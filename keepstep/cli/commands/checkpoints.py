@@ -200,7 +200,7 @@ def _export(
     state_dir: Path | None,
 ) -> None:
     """Export one part of a checkpoint. ``words``: JOB [STEP], or a tar file or a folder."""
-    from keepstep.client.checkpoint_export import ExportOptions, export_file, export_job
+    from keepstep.client.checkpoint_export import ExportOptions, export_file
     from keepstep.snapshot.formats.checkpoint_format import MANIFEST
 
     if len(words) > 2 or not output or output == "-":
@@ -210,7 +210,6 @@ def _export(
         )
     source = words[0]
     target = Path(output)
-    options = ExportOptions(part, format, stage, rank)
     # A slash at the end asks for a folder, but ``Path`` drops it. So create the folder now.
     if output.endswith("/"):
         target.mkdir(parents=True, exist_ok=True)
@@ -218,11 +217,13 @@ def _export(
     # job, because a job could plant a folder with its own id in a shared place such as /tmp.
     is_job = len(words) > 1 or re.fullmatch(JOB, source)
     if not is_job and (source.endswith(".tar") or os.path.isfile(os.path.join(source, MANIFEST))):
-        result = export_file(Path(source), target, options)
+        result = export_file(Path(source), target, ExportOptions(part, format, stage, rank))
     else:
         client = connect(state_dir)
         step = parse_step(source, words[1]) if len(words) > 1 else None
-        result = export_job(client, source, step, target, options)
+        result = client.export_checkpoint(
+            source, target, step, part=part, format=format, stage=stage, rank=rank
+        )
     if as_json:
         show.print_json(result)
         return
@@ -231,6 +232,6 @@ def _export(
     # A job may run several trainings in a row, which are its stages.
     stage_note = f", stage {result['stage']} of {result['stages']}" if result["stages"] > 1 else ""
     show.print_remark(
-        f"{result['path']}: {options.part} of step {result['step']}{stage_note}, "
+        f"{result['path']}: {part} of step {result['step']}{stage_note}, "
         f"{format_bytes(result['bytes'])}"
     )

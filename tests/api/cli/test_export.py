@@ -49,7 +49,7 @@ def test_export_takes_the_newest_intact_checkpoint(stored: Stored, tmp_path: Pat
     assert json.loads(done.stdout)["path"] == f"{tmp_path}/new/w.safetensors"
     np.testing.assert_equal(load_file(tmp_path / "new/w.safetensors"), {"w": np.arange(70_000) + 20})
     corrupt_byte(records[1].url)
-    with pytest.raises(ServerDown, match=f"keepstep job checkpoints verify {name} 20"):
+    with pytest.raises(ServerDown, match=f"keepstep job checkpoints verify {name} latest"):
         Client().export_checkpoint(name, tmp_path / "new", part="w")
     Client().verify_checkpoint(name, 20)
     older = Client().export_checkpoint(name, tmp_path / "new", part="w")
