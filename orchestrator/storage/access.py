@@ -3,8 +3,8 @@
 The folder around them may hold other people's files.
 
 Projects may have Unix users of their own, which must still reach their jobs' files. So
-``open_passages`` turns three folders into "passages": other users may pass through them, but each
-job's own folder stays closed.
+``allow_traversal`` lets other users traverse three of the folders, while each job's own folder
+stays closed.
 """
 
 from __future__ import annotations
@@ -32,20 +32,20 @@ FOLDERS = ("jobs", "bundles", "uploads", MARKERS_FOLDER)
 # What the Unix users of projects need. Each job's folder is closed, and only those who know the
 # hash of a bundle or upload can name it. The sticky bit tells such a folder from one that is open
 # by accident.
-PASSAGES = {"jobs": 0o1005, "bundles": 0o1001, "uploads": 0o1001}
+TRAVERSAL_BITS = {"jobs": 0o1005, "bundles": 0o1001, "uploads": 0o1001}
 
 
 def restrict_storage(url: str) -> None:
     """Close KeepStep's folders in storage to users that share no group with KeepStep's own user.
 
-    Passages stay as they are, because they are open on purpose. Remote storage is left alone.
+    Folders that ``allow_traversal`` has opened stay open. Remote storage is left alone.
     Raises SettingsError if all users can write to the storage.
     """
     home = local_path(url)
     if home is None:
         return
     for folder in (home / name for name in FOLDERS):
-        if is_own_folder(folder) and not _is_passage(folder):
+        if is_own_folder(folder) and not _is_opened_for_projects(folder):
             with suppress(OSError):  # not every file system has permissions
                 ensure_mode(folder, restricted_mode(folder))
     problem = _find_write_exposure(home)
@@ -53,15 +53,15 @@ def restrict_storage(url: str) -> None:
         raise SettingsError(f"storage: {'; '.join(problem)}")
 
 
-def _is_passage(folder: Path) -> bool:
-    """Return whether a folder has exactly the mode that ``open_passages`` gives it."""
+def _is_opened_for_projects(folder: Path) -> bool:
+    """Return whether a folder has exactly the mode that ``allow_traversal`` gives it."""
     return (
-        folder.name in PASSAGES
-        and folder.stat().st_mode == restricted_mode(folder) | PASSAGES[folder.name]
+        folder.name in TRAVERSAL_BITS
+        and folder.stat().st_mode == restricted_mode(folder) | TRAVERSAL_BITS[folder.name]
     )
 
 
-def open_passages(url: str) -> None:
+def allow_traversal(url: str) -> None:
     """Let the Unix users of projects pass through local storage to their jobs, bundles and uploads.
 
     Raises OSError. If a parent of the storage is closed to those users, the error has the remedy.
@@ -71,13 +71,13 @@ def open_passages(url: str) -> None:
         return
     # Create the folders even if a folder above is closed. A job then gets far enough to name that
     # obstacle in its error.
-    for name in PASSAGES:
+    for name in TRAVERSAL_BITS:
         make_storage_folder(home / name)
     obstacle = _find_obstacle(home, "the storage", MOVE_STORAGE)
     if obstacle:
         raise PermissionError(obstacle)
-    # Each passage gets the mode of a closed folder, plus the bits that let other users through.
-    for name, mode in PASSAGES.items():
+    # Each one gets the mode of a closed folder, plus the bits that let other users through.
+    for name, mode in TRAVERSAL_BITS.items():
         ensure_mode(home / name, restricted_mode(home / name) | mode)
     ensure_mode(home, home.stat().st_mode | stat.S_IXOTH)
 
@@ -111,7 +111,7 @@ def inspect_isolation(url: str) -> IsolationSupport:
 def share_by_name(url: str) -> None:
     """Make a bundle or an upload in local storage readable for all users. Raises OSError.
 
-    Other users cannot list the passage that holds it, so only those who know its name can find it.
+    Other users cannot list the folder that holds it, so only those who know its name can find it.
     """
     top = local_path(url)
     if top is not None and top.exists():
@@ -149,6 +149,6 @@ def _find_write_exposure(home: Path) -> tuple[str, str] | None:
 def _find_read_exposure(home: Path) -> tuple[str, str] | None:
     """Return the problem and its remedy if every user can read one of our folders, else None."""
     for folder in (home / name for name in FOLDERS):
-        if folder.is_dir() and is_accessible(folder, WORLD) and not _is_passage(folder):
+        if folder.is_dir() and is_accessible(folder, WORLD) and not _is_opened_for_projects(folder):
             return f"every user of this machine can read {folder}", f"run `chmod o= {folder}`"
     return None

@@ -20,7 +20,7 @@ from orchestrator.jobs.model.entities import Job
 from orchestrator.jobs.model.states import JobState
 from orchestrator.jobs.rules.lifecycle.group_spec import StorageLayout, storage_url
 from orchestrator.jobs.store.sql_store import SqlStore
-from orchestrator.storage.access import inspect_isolation, open_passages, share_by_name
+from orchestrator.storage.access import allow_traversal, inspect_isolation, share_by_name
 from workers.contract.group_spec import GroupSpec, UnixUser
 from workers.storage.folders import local_path
 
@@ -159,7 +159,7 @@ class ProjectUsers:
         """Let the job's Unix user read its bundle and its uploads."""
         uploads = [given.url for given in spec.inputs if given.kind == "upload"]
         with suppress(OSError):  # the job then fails with the path that it cannot open
-            open_passages(self._storage)
+            allow_traversal(self._storage)
             for url in filter(None, (spec.bundle_url, *uploads)):
                 share_by_name(url)
 

@@ -19,7 +19,7 @@ from orchestrator.errors import NotFoundError, RefusedError
 from orchestrator.jobs.model.states import JobState
 from orchestrator.jobs.rules.lifecycle.group_spec import StorageLayout
 from orchestrator.jobs.store.sql_store import SqlStore
-from orchestrator.storage.access import inspect_isolation, open_passages
+from orchestrator.storage.access import allow_traversal, inspect_isolation
 
 
 @dataclass(frozen=True)
@@ -166,7 +166,7 @@ class ProjectService(ScopedService):
                 "unix_user",
             )
         try:
-            open_passages(self._storage)
+            allow_traversal(self._storage)
         except OSError as error:
             raise RefusedError("cannot_isolate", str(error), "unix_user") from error
 

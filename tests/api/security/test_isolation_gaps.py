@@ -74,7 +74,7 @@ def test_a_unix_user_that_cannot_work_is_refused(team: Team, user: str, words: s
 @needs_root
 def test_other_users_reach_only_what_is_shared_by_name_also_after_a_restart() -> None:
     with tempfile.TemporaryDirectory(dir="/tmp") as url:
-        access.open_passages(url)
+        access.allow_traversal(url)
         shared, other, job = (Path(url, name) for name in ("uploads/shared", "uploads/other", "jobs/job"))
         for folder in (shared, other, job):
             folder.mkdir(mode=0o700)
