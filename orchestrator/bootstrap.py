@@ -184,7 +184,7 @@ def assemble_control_plane(
     inventory = InventoryUpdater(store, stored_checkpoints, folder_of)
     unix_users = ProjectUsers(store, layout, uids, isolate_admins)
     references = DataReferences(store, layout)
-    service = JobService(store, clock, wake, secrets, costs, stored_checkpoints, folder_of)
+    service = JobService(store, clock, wake, secrets, costs)
     validator = SpecValidator(
         store,
         clock,
@@ -193,8 +193,7 @@ def assemble_control_plane(
         inventory=inventory,
         inputs=InputChecks(layout, one_machine=not ranks_may_outlive_ray),
         references=references,
-        bundle_exists=bundles.exists,
-        bundle_files=bundles.list_files,
+        bundles=bundles,
         layout=layout,
         closed=(storage, *closed),
     )
@@ -205,7 +204,6 @@ def assemble_control_plane(
         clock,
         wake,
         secrets=secrets,
-        inventory=inventory,
         user_limits=user_limits,
         choose_user=unix_users.choose_user,
     )

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+import zipfile
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
@@ -31,6 +32,7 @@ from orchestrator.nodes.service.nodes import NodeService
 from orchestrator.notifications.rules.receivers import NotificationReceiver
 from orchestrator.scheduling.model.workloads import SchedulerConfig
 from orchestrator.scheduling.service import JobPlanner
+from orchestrator.storage.bundles import BundleStore
 from orchestrator.storage.checkpoints import StoredCheckpoints
 from tests.orchestrator.make import ROOTS, spec
 from tests.simulation.clock import Dice, SimClock, at_once
@@ -51,12 +53,13 @@ class Place:
         self.inventory = InventoryUpdater(store, self.cluster.storage, lambda job: job.id)
         self.costs, self.folder = CostService(store, self.clock, prices), folder
         stored = StoredCheckpoints()
+        self.bundles = BundleStore(str(folder / "bundles"))
         references = DataReferences(store, ROOTS)
 
         def folder_of(job: Job) -> str:
             return str(folder / job.id)
 
-        self.service = JobService(store, self.clock, self.wake, self.secrets, self.costs, stored, folder_of)
+        self.service = JobService(store, self.clock, self.wake, self.secrets, self.costs)
         self.validator = SpecValidator(
             store,
             self.clock,
@@ -65,13 +68,11 @@ class Place:
             inventory=self.inventory,
             inputs=InputChecks(ROOTS, one_machine=True),
             references=references,
-            bundle_exists=lambda sha: sha == "a" * 64,
+            bundles=self.bundles,
             layout=ROOTS,
             closed=["/storage"],
         )
-        self.submission = SubmissionService(
-            self.service, self.validator, store, self.clock, self.wake, secrets=self.secrets, inventory=self.inventory
-        )
+        self.submission = SubmissionService(self.service, self.validator, store, self.clock, self.wake, secrets=self.secrets)
         observer = ClusterObserver(store, self.cluster, self.cluster, self.secrets, SchedulerConfig(), self.clock, folder_of)
         self.planner = JobPlanner(self.validator, observer, store, self.clock)
         self.deletion = DeletionService(self.service, references, store, self.clock, stored, folder_of)
@@ -95,6 +96,12 @@ class Place:
     def submit(self, **changes: Any) -> Job:
         self.clock.at += 1
         return self.submission.submit(spec(**{**TRAIN, **changes}), None, "")[0]
+
+    def store_bundle(self, sha256: str) -> None:
+        self.folder.mkdir(parents=True, exist_ok=True)
+        archive = self.folder / "code.zip"
+        zipfile.ZipFile(archive, "w").close()
+        self.bundles.store(sha256, archive)
 
     def look(self, times: int = 1, seconds: float = 1) -> None:
         for _ in range(times):

@@ -36,6 +36,7 @@ from orchestrator.jobs.store.sql_store import SqlStore
 from orchestrator.nodes.service.node_pass import NodePass
 from orchestrator.scheduling.model.workloads import SchedulerConfig
 from orchestrator.scheduling.service import JobPlanner
+from orchestrator.storage.bundles import BundleStore
 from orchestrator.storage.checkpoints import StoredCheckpoints
 from tests.simulation.audit import Audit
 from tests.simulation.checks import CheckedStore, Violation, check_labels, check_lost_steps, check_verdict
@@ -98,7 +99,7 @@ class Run:
         stored = StoredCheckpoints()
         references = DataReferences(self.store, ROOTS)
         costs = CostService(self.store, self.clock)
-        self.service = JobService(self.store, self.clock, self.wake, self.secrets, costs, stored, lambda job: job.id)
+        self.service = JobService(self.store, self.clock, self.wake, self.secrets, costs)
         validator = SpecValidator(
             self.store,
             self.clock,
@@ -107,7 +108,7 @@ class Run:
             inventory=self.inventory,
             inputs=InputChecks(ROOTS, one_machine=True),
             references=references,
-            bundle_exists=lambda sha: True,
+            bundles=BundleStore(ROOTS.bundles),
             layout=ROOTS,
         )
         self.submission = SubmissionService(
@@ -117,7 +118,6 @@ class Run:
             self.clock,
             self.wake,
             secrets=self.secrets,
-            inventory=self.inventory,
             new_id=lambda: f"job-{next(ids):012d}",
         )
         self.deletion = DeletionService(self.service, references, self.store, self.clock, stored, lambda job: job.id)

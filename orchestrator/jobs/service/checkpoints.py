@@ -18,7 +18,6 @@ from orchestrator.jobs.service.start_from import (
     explain_no_checkpoint,
     find_newest_valid,
 )
-from orchestrator.jobs.store.queries import JobQueries
 from orchestrator.jobs.store.sql_store import SqlStore
 from orchestrator.storage.checkpoints import ArchiveStream, StoredCheckpoints
 from workers.contract.messages import CheckpointCheck
@@ -45,16 +44,12 @@ class CheckpointService(ScopedService):
         self._stored = stored
         self._inventory = inventory
 
-    @property
-    def _queries(self) -> JobQueries:
-        return self._store.queries(self.principal)
-
     def latest_step(self, job: Job) -> int:
         """Return the step of the newest checkpoint that is neither damaged nor ruined by NaN.
 
         Raises NotFoundError ``checkpoint_not_found``.
         """
-        checkpoints, _ = self._queries.checkpoints(job.id, CHECKPOINTS_SEARCHED, None)
+        checkpoints, _ = self._jobs.queries.checkpoints(job.id, CHECKPOINTS_SEARCHED, None)
         newest_by_step: dict[int, TrackedCheckpoint] = {}
         for checkpoint in checkpoints:
             # A step can have several checkpoints. Whoever asks for that step gets the newest, so
@@ -75,7 +70,7 @@ class CheckpointService(ScopedService):
         Raises NotFoundError ``job_not_found``, ``checkpoint_not_found``.
         """
         job = self._jobs.job(ref)
-        found = self._queries.checkpoint(job.id, step)
+        found = self._jobs.queries.checkpoint(job.id, step)
         if found is None:
             raise NotFoundError("checkpoint_not_found", explain_no_checkpoint(job, step))
         return found

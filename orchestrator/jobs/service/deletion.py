@@ -16,7 +16,6 @@ from orchestrator.jobs.rules.lifecycle.allowed_requests import JobVerb
 from orchestrator.jobs.service.references import DataReferences
 from orchestrator.jobs.service.service import JobService, format_labels, require_verb_allowed
 from orchestrator.jobs.spec.job_spec import JOB_ID
-from orchestrator.jobs.store.queries import JobQueries
 from orchestrator.jobs.store.sql_store import SqlStore
 from orchestrator.storage.checkpoints import StoredCheckpoints
 
@@ -43,10 +42,6 @@ class DeletionService(ScopedService):
         self._stored = stored
         self._folder_of = folder_of
 
-    @property
-    def _queries(self) -> JobQueries:
-        return self._store.queries(self.principal)
-
     def delete(self, job_id: str, why: str = "a user deleted the job") -> None:
         """Delete an ended job with its checkpoints, logs and history.
 
@@ -65,7 +60,7 @@ class DeletionService(ScopedService):
             )
         job = self._jobs.job(job_id)
         require_verb_allowed(JobVerb.DELETE, job)
-        newest = self._queries.attempt(job.id, job.attempt)
+        newest = self._jobs.queries.attempt(job.id, job.attempt)
         if newest is not None and newest.state is not AttemptState.ENDED:
             text = (
                 f"KeepStep is still cleaning up after attempt {newest.number} of job {job.id}; "
@@ -86,7 +81,7 @@ class DeletionService(ScopedService):
         and ``JobService.find_labeled_project``.
         """
         project = self._jobs.find_labeled_project(labels, project)
-        first_jobs, _ = self._queries.jobs(
+        first_jobs, _ = self._jobs.queries.jobs(
             None, labels, 1, None, active_first=True, project=project
         )
         for job in first_jobs:
@@ -94,7 +89,7 @@ class DeletionService(ScopedService):
         deleted_ids = []
         try:
             # Always ask for the first page, because the jobs of the previous one are gone.
-            while page := self._queries.jobs(None, labels, 100, None, project=project)[0]:
+            while page := self._jobs.queries.jobs(None, labels, 100, None, project=project)[0]:
                 for job in page:
                     self.delete(job.id)
                     deleted_ids.append(job.id)

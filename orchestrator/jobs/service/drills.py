@@ -18,7 +18,6 @@ from orchestrator.jobs.rules.lifecycle.report_validation import validate_respons
 from orchestrator.jobs.service.references import DataReferences
 from orchestrator.jobs.service.service import JobService
 from orchestrator.jobs.service.start_from import CHECKPOINTS_SEARCHED
-from orchestrator.jobs.store.queries import JobQueries
 from orchestrator.jobs.store.sql_store import SqlStore
 from orchestrator.nodes.service.nodes import NodeService
 from workers.checkpoint.damage import NEWEST_IS_PINNED
@@ -45,10 +44,6 @@ class DrillService(ScopedService):
         self._clock = clock
         self._groups = groups
         self._wake = wake
-
-    @property
-    def _queries(self) -> JobQueries:
-        return self._store.queries(self.principal)
 
     def drill(self, ref: str, fault: DrillFault, rank: int) -> str:
         """Inject a real fault into a running job. Return a sentence that says what was done.
@@ -106,7 +101,7 @@ class DrillService(ScopedService):
         return description
 
     def _play_gpu_fault(self, job: Job, rank: int) -> str:
-        attempt = self._queries.attempt(job.id, job.attempt)
+        attempt = self._jobs.queries.attempt(job.id, job.attempt)
         assert attempt is not None  # the job is RUNNING
         indexes = {report.node_index for report in attempt.ranks if report.rank == rank}
         place = next((place for place in attempt.nodes if place.index in indexes), None)
@@ -122,7 +117,7 @@ class DrillService(ScopedService):
 
         The drill ``corrupt_checkpoint`` would damage that one. Coordinators check the pin too.
         """
-        checkpoints, _ = self._queries.checkpoints(job.id, CHECKPOINTS_SEARCHED, None)
+        checkpoints, _ = self._jobs.queries.checkpoints(job.id, CHECKPOINTS_SEARCHED, None)
         newest = next(
             (checkpoint for checkpoint in checkpoints if checkpoint.problem is None), None
         )

@@ -4,7 +4,6 @@ to their ids.
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from pathlib import Path
 
 from orchestrator.accounts.service.ownership import OwnershipService
@@ -67,22 +66,16 @@ class InputChecks:
             raise _UnusableInputError(explain_unknown_job(wanted.job, spec.project))
         if not job.state.final:  # another attempt could store its outputs again
             return _require_awaited(wanted, job, spec)
-
-        def check() -> None:
-            # Each stored output has a manifest, ``outputs/<name>.json``.
-            files = (
-                open_folder(storage_url(job.id, job.spec, self._layout)).child("outputs").files()
+        folder = storage_url(job.id, job.spec, self._layout)
+        try:
+            names = self._calls.wait(_list_outputs, folder, limit_s=STORAGE_TIMEOUT_S)
+        except Exception as error:  # storage drivers raise anything
+            raise Unavailable(f"storage: {error}") from error
+        if wanted.output not in names:
+            raise _UnusableInputError(
+                f"job {job.id} ({job.state}) has stored no output {wanted.output!r}; "
+                f"it has {', '.join(names) or 'none'}"
             )
-            names = sorted(
-                file.name.removesuffix(".json") for file in files if file.name.endswith(".json")
-            )
-            if wanted.output not in names:
-                raise _UnusableInputError(
-                    f"job {job.id} ({job.state}) has stored no output {wanted.output!r}; "
-                    f"it has {', '.join(names) or 'none'}"
-                )
-
-        self._ask_storage(check)
         return JobOutput(job=job.id, output=wanted.output, storage=job.spec.checkpoint.storage)
 
     def _check_upload(self, url: str, ownership: OwnershipService) -> None:
@@ -92,15 +85,6 @@ class InputChecks:
             raise _UnusableInputError(
                 f"{url} is not an upload of you or your projects; correct the path"
             )
-
-    def _ask_storage(self, check: Callable[[], None]) -> None:
-        """Run a check with a time limit. Raise a failure of storage as Unavailable."""
-        try:
-            self._calls.wait(check, limit_s=STORAGE_TIMEOUT_S)
-        except (_UnusableInputError, NotFoundError):
-            raise
-        except Exception as error:  # storage drivers raise anything
-            raise Unavailable(f"storage: {error}") from error
 
     def _check_path_or_url(self, url: str, spec: JobSpec) -> None:
         """Refuse an input that is a malformed URL, or that is certainly missing.
@@ -154,6 +138,12 @@ def _require_awaited(wanted: JobOutput, job: Job, spec: JobSpec) -> JobOutput:
             f"it has {', '.join(job.spec.outputs) or 'none'}"
         )
     return JobOutput(job=job.id, output=wanted.output, storage=job.spec.checkpoint.storage)
+
+
+def _list_outputs(job_folder: str) -> list[str]:
+    """Return the names of a job's stored outputs. Each has a manifest, ``outputs/<name>.json``."""
+    files = open_folder(job_folder).child("outputs").files()
+    return sorted(file.name.removesuffix(".json") for file in files if file.name.endswith(".json"))
 
 
 def _find_device(path: Path) -> int:

@@ -50,7 +50,6 @@ from orchestrator.jobs.spec.changes import LIVE_FIELDS, with_live_changes
 from orchestrator.jobs.spec.job_spec import JOB_ID
 from orchestrator.jobs.store.queries import JobQueries
 from orchestrator.jobs.store.sql_store import SqlStore
-from orchestrator.storage.checkpoints import StoredCheckpoints
 from workers.contract.messages import Incident
 
 JobIntent = Callable[[Job], tuple[Job, str]]  # returns the changed job and the text of its event
@@ -60,7 +59,7 @@ _TRIES = 20  # if the reconciler changes the same job at the same time
 class JobService(ScopedService):
     """Finds, cancels, suspends, resumes and changes the jobs that the principal may reach.
 
-    ``wake`` starts the next reconciler pass. ``folder_of`` returns the URL of a job's folder.
+    ``wake`` starts the next reconciler pass.
     """
 
     def __init__(
@@ -70,19 +69,16 @@ class JobService(ScopedService):
         wake: threading.Event,
         secrets: JobSecrets,
         costs: CostService,
-        stored: StoredCheckpoints,
-        folder_of: Callable[[Job], str],
     ) -> None:
         self._store = store
         self._clock = clock
         self._wake = wake
         self._secrets = secrets
         self._costs = costs
-        self._stored = stored
-        self._folder_of = folder_of
 
     @property
-    def _queries(self) -> JobQueries:
+    def queries(self) -> JobQueries:
+        """Reads only what the principal may see."""
         return self._store.queries(self.principal)
 
     def job(self, ref: str) -> Job:
@@ -91,7 +87,7 @@ class JobService(ScopedService):
         Raises NotFoundError ``job_not_found``, RefusedError ``ambiguous_name`` if several projects
         have the name.
         """
-        job = self._queries.job(ref)
+        job = self.queries.job(ref)
         if job is None:
             raise NotFoundError(
                 "job_not_found", f"no job has the id or name {ref!r}; `keepstep ls` lists them"
@@ -118,7 +114,7 @@ class JobService(ScopedService):
                 return replace(job, stop=FORCED_CANCEL), text
             if job.stop is None or job.stop.cause is not StopCause.CANCEL:
                 return job.with_stop(Stop(StopCause.CANCEL, grace_s)), f"{who} cancelled the job"
-            current_grace_s = job_grace_s(job, self._queries.attempt(job.id, job.attempt))
+            current_grace_s = job_grace_s(job, self.queries.attempt(job.id, job.attempt))
             if grace_s is None or grace_s >= current_grace_s:
                 return job, ""
             shortened = replace(job, stop=replace(job.stop, grace_s=grace_s))
@@ -151,7 +147,7 @@ class JobService(ScopedService):
         RefusedError ``ambiguous_name``, ForbiddenError.
         """
         shown = format_labels(labels)
-        projects = self._queries.list_projects_with(labels, project)
+        projects = self.queries.list_projects_with(labels, project)
         if not projects:
             raise NotFoundError("job_not_found", f"no job has {shown}; `keepstep ls` lists them")
         if len(projects) > 1:
@@ -355,7 +351,7 @@ class JobService(ScopedService):
 
     def incident(self, job_id: str, attempt: int, generation: int, number: int = 0) -> Incident:
         """Return the incident with this key. Raises NotFoundError ``incident_not_found``."""
-        found = self._queries.incident(job_id, attempt, generation, number)
+        found = self.queries.incident(job_id, attempt, generation, number)
         if found is None:
             text = (
                 f"job {job_id} has no incident in attempt {attempt}, generation {generation}; "
@@ -376,7 +372,7 @@ class JobService(ScopedService):
 
         Raises RefusedError ``ambiguous_name`` if several active jobs share the name.
         """
-        active = [] if JOB_ID.fullmatch(ref) else self._queries.list_active_ids(ref)
+        active = [] if JOB_ID.fullmatch(ref) else self.queries.list_active_ids(ref)
         if len(active) > 1:
             raise RefusedError(
                 "ambiguous_name",

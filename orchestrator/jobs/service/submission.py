@@ -29,15 +29,12 @@ from orchestrator.jobs.model.entities import Job, JobEvent
 from orchestrator.jobs.model.states import JobState
 from orchestrator.jobs.rules.lifecycle.allowed_requests import JobVerb
 from orchestrator.jobs.rules.submission.spec_defaults import list_unset_fields, reopen_resources
-from orchestrator.jobs.service.checkpoint_inventory import InventoryUpdater
 from orchestrator.jobs.service.known_nodes import KnownNodes
 from orchestrator.jobs.service.secrets import JobSecrets, masking_warnings
 from orchestrator.jobs.service.service import JobService, require_verb_allowed
-from orchestrator.jobs.service.start_from import OriginResolver
 from orchestrator.jobs.service.validation import SpecValidator
 from orchestrator.jobs.spec.changes import with_changes
 from orchestrator.jobs.spec.job_spec import JobSpec, dump_spec, split_secret_values
-from orchestrator.jobs.store.queries import JobQueries
 from orchestrator.jobs.store.sql_store import SqlStore
 from workers.contract.messages import Origin
 
@@ -57,7 +54,6 @@ class SubmissionService(ScopedService):
         wake: threading.Event,
         *,
         secrets: JobSecrets,
-        inventory: InventoryUpdater,
         user_limits: UserLimits | None = None,
         new_id: Callable[[], str] | None = None,
         choose_user: Callable[[Job], object] = lambda job: None,
@@ -68,20 +64,11 @@ class SubmissionService(ScopedService):
         self._clock = clock
         self._wake = wake
         self._secrets = secrets
-        self._inventory = inventory
         self.user_limits = user_limits or UserLimits()
         self._new_id = new_id or new_job_id
         self._choose_user = choose_user
         self._ownership = OwnershipService(store.projects)
         self._known_nodes = KnownNodes(store, clock)
-
-    @property
-    def _queries(self) -> JobQueries:
-        return self._store.queries(self.principal)
-
-    @property
-    def _origins(self) -> OriginResolver:
-        return OriginResolver(self._queries, self._inventory)
 
     def submit(
         self, spec: JobSpec, idempotency_key: str | None, body_hash: str
@@ -138,9 +125,11 @@ class SubmissionService(ScopedService):
             # If the user named no step, say whether we have skipped a newer checkpoint that NaN
             # ruined.
             wants_latest = job.spec.start_from is not None and job.spec.start_from.step is None
-            source = self._queries.job(origin.job_id) if wants_latest and origin.job_id else None
+            source = (
+                self._jobs.queries.job(origin.job_id) if wants_latest and origin.job_id else None
+            )
             if source:
-                message += self._origins.explain_skipped(source)
+                message += self._validator.origins.explain_skipped(source)
         caveat = job.spec.caveat
         return f"{message}. {caveat}" if caveat else message
 
@@ -182,7 +171,7 @@ class SubmissionService(ScopedService):
             return earlier, False
         chosen = list_unset_fields(spec)
         spec = self._admit_retry(spec, parent)
-        origin = self._origins.find_retry_origin(parent, step)
+        origin = self._validator.origins.find_retry_origin(parent, step)
         now = self._clock.now()
         # The parent keeps its own code from being deleted, so check only new code.
         if spec.bundle != parent.spec.bundle:
@@ -197,7 +186,7 @@ class SubmissionService(ScopedService):
         job = replace(job, protection=parent.protection.for_retry())
         message = f"submitted as a retry of job {parent.id}; starts {_describe_retry_start(job)}"
         if step is None:
-            message += self._origins.explain_skipped(parent)
+            message += self._validator.origins.explain_skipped(parent)
         if changes:
             message += f"; changed: {', '.join(sorted(changes))[:300]}"
         event = JobEvent(job.id, now, str(Reason.SUBMITTED), message)
@@ -219,7 +208,7 @@ class SubmissionService(ScopedService):
         Raises like ``retry``.
         """
         require_verb_allowed(JobVerb.RETRY, parent)
-        return self._origins.find_retry_origin(parent, step)
+        return self._validator.origins.find_retry_origin(parent, step)
 
     def _save_new_job(
         self,

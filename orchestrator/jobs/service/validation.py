@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 
 from orchestrator.accounts.model.projects import DEFAULT_PROJECT
 from orchestrator.accounts.principal import ScopedService
@@ -25,6 +25,7 @@ from orchestrator.jobs.spec.errors import FieldError, InvalidSpecError
 from orchestrator.jobs.spec.job_spec import JobSpec
 from orchestrator.jobs.store.queries import JobQueries
 from orchestrator.jobs.store.sql_store import SqlStore
+from orchestrator.storage.bundles import BundleStore
 from orchestrator.storage.checkpoints import StoredCheckpoints
 from workers.contract.messages import Origin
 
@@ -32,8 +33,7 @@ from workers.contract.messages import Origin
 class SpecValidator(ScopedService):
     """Completes a spec, and refuses what cannot run or what the principal may not use.
 
-    ``bundle_exists`` returns whether a bundle (sha256) was uploaded. ``bundle_files``: see
-    ``BundleStore.list_files``. ``closed``: folders that only an admin's jobs may name.
+    ``closed``: folders that only an admin's jobs may name.
     """
 
     def __init__(
@@ -46,21 +46,18 @@ class SpecValidator(ScopedService):
         inventory: InventoryUpdater,
         inputs: InputChecks,
         references: DataReferences,
-        bundle_exists: Callable[[str], bool],
+        bundles: BundleStore,
         layout: StorageLayout,
-        bundle_files: Callable[[str], list[str] | None] = lambda sha256: None,
         closed: Sequence[str] = (),
     ) -> None:
         self._store = store
-        self._clock = clock
         self._costs = costs
         self._stored = stored
         self._inventory = inventory
         self._inputs = inputs
         self._references = references
-        self._bundle_exists = bundle_exists
+        self._bundles = bundles
         self._layout = layout
-        self._bundle_files = bundle_files
         self._server_folders = closed
         self._ownership = OwnershipService(store.projects)
         self._known_nodes = KnownNodes(store, clock)
@@ -70,7 +67,8 @@ class SpecValidator(ScopedService):
         return self._store.queries(self.principal)
 
     @property
-    def _origins(self) -> OriginResolver:
+    def origins(self) -> OriginResolver:
+        """Finds the checkpoints that the principal's jobs may start from."""
         return OriginResolver(self._queries, self._inventory)
 
     def with_defaults(self, spec: JobSpec) -> JobSpec:
@@ -136,7 +134,9 @@ class SpecValidator(ScopedService):
         """Return the names in the job's bundle; None if the principal cannot know them."""
         if spec.bundle is None:
             return []
-        return self._bundle_files(spec.bundle) if self._ownership.may_use(spec.bundle) else None
+        if not self._ownership.may_use(spec.bundle):
+            return None
+        return self._bundles.list_files(spec.bundle)
 
     def starts_from(self, spec: JobSpec, planning: bool = True) -> Origin | None:
         """Return the checkpoint that ``start_from`` refers to, or None to start from zero.
@@ -152,7 +152,7 @@ class SpecValidator(ScopedService):
         admitted = admit_job(spec, projects, self._queries, self._layout, self._server_folders)
         project = projects[admitted.project or DEFAULT_PROJECT]
         if start_from.path is None:  # it names a job
-            return self._origins.resolve_start_from(start_from, project.name)
+            return self.origins.resolve_start_from(start_from, project.name)
         if start_from.in_working_dir:
             if planning and not (spec.bundle and self.has_bundle(spec.bundle)):
                 return None
@@ -183,7 +183,7 @@ class SpecValidator(ScopedService):
 
     def has_bundle(self, sha256: str) -> bool:
         """Return whether a bundle is stored, and the principal may use it."""
-        return self._ownership.may_use(sha256) and self._bundle_exists(sha256)
+        return self._ownership.may_use(sha256) and self._bundles.exists(sha256)
 
     def check_bundle(self, spec: JobSpec) -> None:
         """Raise RefusedError ``bundle_not_found`` unless the principal has the job's code."""

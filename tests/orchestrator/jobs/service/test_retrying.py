@@ -142,6 +142,7 @@ def test_a_retry_continues_with_other_settings(place: Place) -> None:
     message = place.store.events(child.id, 9, None)[0][0].message
     assert message.endswith("; changed: checkpoint.every_steps, env.LR, secrets.OLD, secrets.TOKEN")
     assert error_code(lambda: place.submission.retry(parent.id, changes={"bundle": "b" * 64})) == "bundle_not_found"
+    place.store_bundle("a" * 64)
     assert place.submission.retry(parent.id, changes={"bundle": "a" * 64})[0].spec.bundle == "a" * 64
     place.submission.retry(parent.id, None, "key", {"priority": 7})
     with pytest.raises(KeyReusedError):

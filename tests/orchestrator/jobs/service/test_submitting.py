@@ -37,6 +37,7 @@ def test_submit_is_idempotent_by_key(place: Place) -> None:
 
 
 def test_a_bundle_must_have_been_uploaded(place: Place) -> None:
+    place.store_bundle("a" * 64)
     assert place.submit(bundle="a" * 64).spec.bundle == "a" * 64
     assert error_code(place.submission.submit, spec(bundle="b" * 64), None, "") == "bundle_not_found"
 
