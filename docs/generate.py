@@ -109,7 +109,8 @@ def command(name: str, found: Any) -> Blocks:
 
 
 def rest_api() -> Blocks:
-    control: Any = SimpleNamespace(clock=SteadyClock(), store=SimpleNamespace(audit=None), users=None)  # it needs no database
+    # The document needs no database.
+    control: Any = SimpleNamespace(clock=SteadyClock(), store=SimpleNamespace(audit=None), services=SimpleNamespace(users=None))
     document = build_openapi(create_app(control, "no token"))
     yield "## Calls"
     for path, calls in document["paths"].items():

@@ -10,7 +10,7 @@ import signal
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import partial
 
 from keepstep.client.errors import SettingsError
@@ -40,7 +40,7 @@ from orchestrator.database.server_lock import lock_database
 from orchestrator.database.vault import FernetVault
 from orchestrator.health import ServerHealth
 from orchestrator.jobs.loop.reconciler import Reconciler
-from orchestrator.jobs.rules.lifecycle.group_spec import StorageLayout, build_storage_layout
+from orchestrator.jobs.rules.lifecycle.group_spec import build_storage_layout
 from orchestrator.jobs.service.checkpoint_inventory import InventoryUpdater
 from orchestrator.jobs.service.checkpoints import CheckpointService
 from orchestrator.jobs.service.deletion import DeletionService
@@ -80,68 +80,22 @@ STOP_S = 5.0  # for the current reconciler pass, which may be waiting for Ray
 class ControlPlane:
     """The parts of a running server.
 
-    Routes get only its ``use_cases``.
+    ``services`` act with the server's own rights, so routes get only ``use_cases``.
     """
 
-    service: JobService
-    validator: SpecValidator
-    submission: SubmissionService
-    planner: JobPlanner
-    checkpoints: CheckpointService
-    deletion: DeletionService
-    drills: DrillService
-    references: DataReferences
-    nodes: NodeService
+    services: UseCases
     reconciler: Reconciler
     lease: ServerLease
     store: SqlStore
-    bundles: BundleStore
-    layout: StorageLayout
     clock: WallClock
-    costs: CostService
-    groups: GroupBackend
-    users: UserService
-    projects: ProjectService
-    receivers: ReceiverService
-    # Why this server is not connected to Ray; None: it is.
-    cluster_problem: Callable[[], str | None] = lambda: None
 
     @property
     def user_limits(self) -> UserLimits:
-        return self.submission.user_limits
-
-    @property
-    def health(self) -> ServerHealth:
-        return ServerHealth(self.store, self.reconciler, self.clock, self.cluster_problem)
+        return self.services.submission.user_limits
 
     def use_cases(self, principal: Principal) -> UseCases:
-        """Return the use cases, each acting for ``principal``."""
-        service = self.service.acting_for(principal)
-        return UseCases(
-            principal=principal,
-            jobs=service,
-            validator=self.validator.acting_for(principal),
-            submission=self.submission.acting_for(principal),
-            planner=self.planner.acting_for(principal),
-            checkpoints=self.checkpoints.acting_for(principal),
-            deletion=self.deletion.acting_for(principal),
-            drills=self.drills.acting_for(principal),
-            references=self.references.acting_for(principal),
-            queries=self.store.queries(principal),
-            nodes=self.nodes.acting_for(principal),
-            costs=self.costs.acting_for(principal),
-            bundles=self.bundles,
-            layout=self.layout,
-            clock=self.clock,
-            health=self.health,
-            use_ticket=self.store.use_ticket,
-            inspection=LiveJobService(service, self.groups, self.clock),
-            users=self.users.acting_for(principal),
-            projects=self.projects.acting_for(principal),
-            ownership=OwnershipService(self.store.projects).acting_for(principal),
-            audit=self.store.audit.page,
-            receivers=self.receivers.acting_for(principal),
-        )
+        """Return the services, each acting for ``principal``."""
+        return self.services.acting_for(principal)
 
 
 def assemble_control_plane(
@@ -164,6 +118,7 @@ def assemble_control_plane(
     webhook_url: str | None = None,
     uids: range = DEFAULT_UIDS,
     isolate_admins: bool = False,
+    cluster_problem: Callable[[], str | None] = lambda: None,
 ) -> ControlPlane:
     """Create a server's parts without starting them.
 
@@ -172,6 +127,7 @@ def assemble_control_plane(
     - ``ranks_may_outlive_ray``: nodes may be on other machines.
     - ``closed``: folders that only an admin's jobs may name.
     - ``uids``, ``isolate_admins``: how projects get Unix users; see ``ProjectUsers``.
+    - ``cluster_problem``: see ``ServerHealth``.
     - Without ``monitors`` or ``storage_check``, the reconciler skips that part of its work.
     """
     secrets = JobSecrets(store, FernetVault(keys))
@@ -229,8 +185,8 @@ def assemble_control_plane(
         with_user=unix_users.with_user,
         cost_pass=CostPass(store, costs),
     )
-    return ControlPlane(
-        service=service,
+    services = UseCases(
+        jobs=service,
         validator=validator,
         submission=submission,
         planner=JobPlanner(validator, observer, store, clock),
@@ -239,20 +195,21 @@ def assemble_control_plane(
         ),
         deletion=DeletionService(service, references, store, clock, stored_checkpoints, folder_of),
         drills=drills,
-        references=references,
+        inspection=LiveJobService(service, groups, clock),
         nodes=node_service,
-        reconciler=reconciler,
-        lease=lease,
-        store=store,
         bundles=bundles,
         layout=layout,
         clock=clock,
         costs=costs,
-        groups=groups,
+        health=ServerHealth(store, reconciler, clock, cluster_problem),
+        use_ticket=store.use_ticket,
+        audit=store.audit.page,
+        ownership=OwnershipService(store.projects),
         users=UserService(store.accounts, clock),
         projects=projects,
         receivers=ReceiverService(store.outbox, FernetVault(keys), clock, webhook_url),
     )
+    return ControlPlane(services, reconciler, lease, store, clock)
 
 
 @contextmanager
@@ -310,9 +267,9 @@ def run_control_plane(
         # Only now, so that a mistyped address is not recorded as the jobs' cluster.
         lease = take_lease(engine, name_of_cluster, lambda: os.kill(os.getpid(), signal.SIGTERM))
         control = _assemble_for_ray(settings, store, lease, cluster, clock, wake)
-        control.receivers.save_setting()
+        control.services.receivers.save_setting()
         stack.enter_context(run_control_loops(control, settings.keep_days))
-        dispatcher = NotificationDispatcher(store.outbox, control.receivers, clock)
+        dispatcher = NotificationDispatcher(store.outbox, control.services.receivers, clock)
         stack.enter_context(dispatcher.sending())
         yield control
     if lease.is_lost:
@@ -351,7 +308,7 @@ def _assemble_for_ray(
 ) -> ControlPlane:
     """Create a server's parts from its settings, with a Ray cluster behind all backends."""
     is_embedded = settings.ray_address is None
-    control = assemble_control_plane(
+    return assemble_control_plane(
         store=store,
         groups=cluster.groups,
         nodes=cluster,
@@ -372,8 +329,8 @@ def _assemble_for_ray(
         isolate_admins=settings.isolate_admins,
         closed=[str(settings.state_dir), "/proc", "/dev"],
         webhook_url=settings.webhook_url.get_secret_value() if settings.webhook_url else None,
+        cluster_problem=lambda: cluster.problem,
     )
-    return replace(control, cluster_problem=lambda: cluster.problem)
 
 
 @contextmanager
@@ -381,9 +338,9 @@ def run_control_loops(control: ControlPlane, keep_days: float | None) -> Iterato
     """Run the threads for the control loops and retention until the context ends."""
     with ExitStack() as stack:
         retention = RetentionLoop(
-            control.deletion,
+            control.services.deletion,
             control.store,
-            control.bundles,
+            control.services.bundles,
             control.clock,
             keep_days,
         )

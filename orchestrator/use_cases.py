@@ -1,6 +1,6 @@
 """What routes and pages can reach.
 
-``ControlPlane.use_cases`` creates it for each request, and needs a principal for that.
+``ControlPlane.use_cases`` binds it to the principal of each request.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
 from orchestrator.accounts.model.permissions import AuditRecord
-from orchestrator.accounts.principal import Principal
+from orchestrator.accounts.principal import ScopedService
 from orchestrator.accounts.service.ownership import OwnershipService
 from orchestrator.accounts.service.projects import ProjectService
 from orchestrator.accounts.service.users import UserService
@@ -22,7 +22,6 @@ from orchestrator.jobs.service.checkpoints import CheckpointService
 from orchestrator.jobs.service.deletion import DeletionService
 from orchestrator.jobs.service.drills import DrillService
 from orchestrator.jobs.service.live_inspection import LiveJobService
-from orchestrator.jobs.service.references import DataReferences
 from orchestrator.jobs.service.service import JobService
 from orchestrator.jobs.service.submission import SubmissionService
 from orchestrator.jobs.service.validation import SpecValidator
@@ -37,13 +36,12 @@ from orchestrator.storage.metric_history import MetricHistory
 
 
 @dataclass(frozen=True)
-class UseCases:
-    """Everything that ``principal`` can ask for.
+class UseCases(ScopedService):
+    """The server's services, all acting for the same ``principal``.
 
     ``use_ticket``: see ``SqlStore``. ``audit``: see ``SqlAudit.page``.
     """
 
-    principal: Principal
     jobs: JobService
     validator: SpecValidator
     submission: SubmissionService
@@ -51,8 +49,6 @@ class UseCases:
     checkpoints: CheckpointService
     deletion: DeletionService
     drills: DrillService
-    references: DataReferences
-    queries: JobQueries
     nodes: NodeService
     costs: CostService
     bundles: BundleStore
@@ -68,6 +64,10 @@ class UseCases:
         [Mapping[str, str], float | None, int, str | None], tuple[list[AuditRecord], str | None]
     ]
     receivers: ReceiverService
+
+    @property
+    def queries(self) -> JobQueries:
+        return self.jobs.queries
 
     def folder_of(self, job: Job) -> str:
         """Return the URL of the job's folder."""

@@ -139,7 +139,7 @@ class JoinGate:
             raise JoinTokenError(f"the join token expired at {format_utc(token.expires_at)}")
         # ``token.issuer`` is the id of the admin's token, which may have been revoked since.
         if token.issuer:
-            issuer = await run_in_threadpool(self._control.users.by_token_id, token.issuer)
+            issuer = await run_in_threadpool(self._control.services.users.by_token_id, token.issuer)
         else:  # it was created with the server's own token
             issuer = first_admin(FIRST_ADMIN)
         if issuer is None or not issuer.is_admin:
@@ -179,7 +179,7 @@ class JoinGate:
         """
         cluster = self._running_cluster()
         # Each node as Ray last listed it.
-        nodes = [view.record.seen for view in self._control.nodes.nodes()]
+        nodes = [view.record.seen for view in self._control.services.nodes.nodes()]
         findings = [
             run_check("ports", _check_server_reaches_machine, request, caller),
             run_check("name", _check_is_new, request, nodes),

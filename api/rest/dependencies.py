@@ -24,7 +24,7 @@ async def _use_cases(request: Request) -> UseCases:
 
 
 async def _status(request: Request) -> ServerHealth:
-    return cast(ControlPlane, request.app.state.control).health
+    return cast(ControlPlane, request.app.state.control).services.health
 
 
 InjectedUseCases = Annotated[UseCases, Depends(_use_cases)]

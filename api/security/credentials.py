@@ -39,7 +39,7 @@ class CredentialVerifier:
     def __init__(self, token: str, control: ControlPlane) -> None:
         self.sessions = sessions.SessionManager(token, control.clock, control.store)
         self.links = sessions.TicketSigner(token, "login link", sessions.LINK_S, control.clock)
-        self.users = control.users
+        self.users = control.services.users
         self.audit = control.store.audit
         self.clock = control.clock
         self._own_token_digest = _digest(token.encode())

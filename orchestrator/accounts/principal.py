@@ -111,9 +111,11 @@ class ScopedService:
 
     def acting_for(self, principal: Principal) -> Self:
         """Return a copy that acts for ``principal``, as do the services in its attributes."""
+        parts = {
+            name: part.acting_for(principal)
+            for name, part in vars(self).items()
+            if isinstance(part, ScopedService)
+        }
         bound = copy(self)
-        bound.principal = principal
-        for name, part in vars(self).items():
-            if isinstance(part, ScopedService):
-                setattr(bound, name, part.acting_for(principal))
+        vars(bound).update(parts, principal=principal)  # also works for a frozen dataclass
         return bound

@@ -20,7 +20,7 @@ class Logs:
     def __init__(self, server: Running, ranks: int = 1) -> None:
         self.server = server
         self.id = server.submit(resources={"processes_per_node": ranks})["id"]
-        self.folder = Path(server.control.layout.jobs) / self.id / "logs"
+        self.folder = Path(server.control.services.layout.jobs) / self.id / "logs"
         self._save(attempt=1, generation=9)
 
     def write(self, data: bytes, rank: int = 0, generation: int = 0, attempt: int = 1, at: float | None = None) -> Path:
@@ -52,7 +52,7 @@ class Logs:
 
     def _save(self, **facts: Any) -> None:
         control = self.server.control
-        job = control.service.job(self.id)
+        job = control.services.jobs.job(self.id)
         control.store.save_update(JobUpdate(replace(job, **facts), None), control.lease.require())
 
 

@@ -44,11 +44,11 @@ def store_checkpoints(server: Running, job_id: str, steps: list[int], numbers: i
 
 
 def set_prices(server: Running, *prices: Price) -> None:
-    vars(server.control)["costs"] = CostService(server.control.store, server.control.clock, prices)
-    server.control.service._costs = server.control.costs
-    server.control.validator._costs = server.control.costs
+    vars(server.control.services)["costs"] = CostService(server.control.store, server.control.clock, prices)
+    server.control.services.jobs._costs = server.control.services.costs
+    server.control.services.validator._costs = server.control.services.costs
 
 
 def change_job(server: Running, job_id: str, **facts: Any) -> None:
     control = server.control
-    control.store.save_update(JobUpdate(replace(control.service.job(job_id), **facts), None), control.lease.require())
+    control.store.save_update(JobUpdate(replace(control.services.jobs.job(job_id), **facts), None), control.lease.require())

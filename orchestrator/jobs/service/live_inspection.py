@@ -17,6 +17,7 @@ from typing import Annotated, Any
 from keepstep.protocol.reasons import EventReason
 from keepstep.protocol.sanitizing import ValueLimits, escape_text
 from orchestrator.accounts.model.permissions import Permission
+from orchestrator.accounts.principal import ScopedService
 from orchestrator.clock import WallClock
 from orchestrator.cluster.backends import GroupBackend
 from orchestrator.errors import NotFoundError, RefusedError
@@ -32,10 +33,8 @@ MAX_EVENT_CHARS = 2000  # characters of a command in its event
 LongText = Annotated[str, ValueLimits(4 << 20)]
 
 
-class LiveJobService:
+class LiveJobService(ScopedService):
     """Reads the stacks of a running job, and runs commands beside its ranks.
-
-    Acts for the principal of ``service``.
 
     Calls about an open command raise NotFoundError ``exec_not_found``.
     """
@@ -78,7 +77,7 @@ class LiveJobService:
             )
         # The agent needs to know this: if the job runs as root, only an admin may run commands in
         # it.
-        by_admin = self._service.principal.may(Permission.ADMINISTER)
+        by_admin = self.principal.may(Permission.ADMINISTER)
         with _translate_refusal(lambda why: RefusedError("exec_not_possible", why)):
             answer = self._groups.open_exec(
                 job.id, job.attempt, ExecOrder(token, rank, tuple(command), terminal, by_admin)
@@ -95,7 +94,7 @@ class LiveJobService:
 
     def _record_exec(self, job: Job, rank: int, masked_command: str, is_shell: bool) -> None:
         """Add an event for a command or shell. The audit log gets the command in full length."""
-        who = self._service.principal.who
+        who = self.principal.who
         if is_shell:
             text = f"{who} opened a shell beside rank {rank}"
         else:
@@ -114,7 +113,7 @@ class LiveJobService:
             ),
         )
         detail = text if is_shell else f"{who} ran a command beside rank {rank}: {masked_command}"
-        self._service.principal.audit(detail=detail)
+        self.principal.audit(detail=detail)
 
     def write(self, ref: str, exec_id: str, given: ExecInput) -> int:
         """Pass on input. Return how many bytes the command has accepted since its start."""

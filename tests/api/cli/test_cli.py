@@ -43,7 +43,7 @@ def test_submit_show_cancel_wait(server: Running, tmp_path: Path) -> None:
     assert "cancel it first" in keepstep("job", "delete", job_id).stderr
     assert "error: force: use either" in keepstep("cancel", "--force", "--grace", "1", "--", "-rf").stderr
     assert keepstep("cancel", "--force", "--", "-rf").returncode == 0
-    assert server.control.service.job(job_id).stop == FORCED_CANCEL
+    assert server.control.services.jobs.job(job_id).stop == FORCED_CANCEL
     server.control.reconciler.once()
     ended = keepstep("wait", job_id)
     assert (ended.returncode, "CANCELLED" in ended.stdout) == (3, True)

@@ -37,9 +37,9 @@ def test_waiting_and_following_survive_a_database_outage(
     assert process.stdout is not None
     while begun not in (line := process.stdout.readline()):
         assert line, "it ended too soon"
-    before = server.control.health.database_failures()
+    before = server.control.services.health.database_failures()
     with server.without_database():
-        while server.control.health.database_failures() < before + asked:
+        while server.control.services.health.database_failures() < before + asked:
             assert process.poll() is None, process.stdout.read()
             time.sleep(0.01)
     server.http.post(f"/api/v1/jobs/{job}/cancel")

@@ -74,7 +74,7 @@ def test_only_dcp_needs_torch(server: Running, tmp_path: Path) -> None:
 
 
 def assert_nodes_restore(server: Running, submitted: Any, tmp_path: Path) -> None:
-    origin = server.control.service.job(submitted["id"]).origin
+    origin = server.control.services.jobs.job(submitted["id"]).origin
     assert origin is not None
     (found,) = read_origin(origin)
     assert (found.step, found.problem, catalog.stage_checkpoint(found.url, tmp_path, "staged", [0], 1)) == (20, None, None)

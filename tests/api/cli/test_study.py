@@ -37,7 +37,7 @@ def leave_at_first_trial(job: dict[str, Any] = JOB, name: str | None = None, kin
 
 
 def end_trial(server: Running, state: JobState, best_step: int, reason: str = "Completed") -> None:
-    job = server.control.service.job(Client().list()[0]["id"])
+    job = server.control.services.jobs.job(Client().list()[0]["id"])
     ended = replace(job, state=state, reason=reason, best_step=best_step, ended_at=server.control.clock.now())
     server.control.store.save_update(JobUpdate(ended, None), server.control.lease.require())
 

@@ -40,7 +40,7 @@ def list_field(name: str) -> list[Any]:
 
 def end(server: Running, name: str, state: JobState = JobState.SUCCEEDED, **metrics: float) -> None:
     control = server.control
-    ended = replace(control.service.job(name), state=state, metrics=metrics, attempt=1, ended_at=control.clock.now())
+    ended = replace(control.services.jobs.job(name), state=state, metrics=metrics, attempt=1, ended_at=control.clock.now())
     control.store.save_update(JobUpdate(ended, None), control.lease.require())
 
 

@@ -69,7 +69,7 @@ def add_nodes(server: Running) -> None:
         store.save(plan_nodes(NodePlanInput(store.records(), listed, reports=reports), now), None)
     store.save(NodePlan(alarms={"breaker_since": now}), None)
     store.save_usage(dict.fromkeys(reports, usage), server.control.lease.require(), now)
-    server.control.nodes.acting_for(make.ANN).cordon("node-7", LONG)
+    server.control.services.nodes.acting_for(make.ANN).cordon("node-7", LONG)
 
 
 def add_team(server: Running, job_id: str) -> None:

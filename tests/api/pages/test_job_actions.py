@@ -53,7 +53,7 @@ def test_confirmations_say_what_is_lost(server: Running, visitor: Visitor) -> No
         text = visitor.get(f"/jobs/{job}/{action}").text
         assert words in text
         assert "<img" not in text
-    assert server.control.service.job(job).stop is None
+    assert server.control.services.jobs.job(job).stop is None
 
 
 @pytest.mark.slow
@@ -66,7 +66,7 @@ def test_actions_act_only_with_the_csrf_value(server: Running, visitor: Visitor)
         assert visitor.post(f"/jobs/{job}/{action}").status_code == 403
         assert visitor.submit(f"/jobs/{job}/{action}").headers["location"] == f"/jobs/{job}"
         server.control.reconciler.once()
-        assert server.control.service.job(job).state == state
+        assert server.control.services.jobs.job(job).state == state
     assert visitor.submit(f"/jobs/{job}/delete").status_code == 303
     assert server.control.store.job(job) is None
 
@@ -75,7 +75,7 @@ def test_actions_act_only_with_the_csrf_value(server: Running, visitor: Visitor)
 def test_a_cancel_can_be_forced(server: Running, visitor: Visitor, fields: dict[str, str]) -> None:
     job = server.submit()["id"]
     visitor.submit(f"/jobs/{job}/cancel", **fields)
-    assert server.control.service.job(job).stop.saves is not bool(fields)
+    assert server.control.services.jobs.job(job).stop.saves is not bool(fields)
 
 
 def test_a_double_click_injects_one_fault(server: Running, visitor: Visitor, cluster: NoCluster, monkeypatch: pytest.MonkeyPatch) -> None:

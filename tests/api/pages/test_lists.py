@@ -63,7 +63,7 @@ def test_filters_hold_across_pages(server: Running, visitor: Visitor, monkeypatc
     monkeypatch.setattr("api.pages.routes.job_list.PAGE_SIZE", 2)
     for name, team in [("r&d-0", "a"), ("r&d-1", "a"), ("r&d-2", "a"), ("r&d-3", "b"), ("other-4", "a"), ("r&d-5", "a")]:
         server.submit(name=name, labels={"team": team}, resources={"nodes": 9})
-    server.control.service.cancel("r&d-0")
+    server.control.services.jobs.cancel("r&d-0")
     server.control.reconciler.once()
     first = visitor.get("/jobs", params={"q": "R&D", "label": "team=a"})
     pages = [first, visitor.get(link(first, "Next page")), visitor.get("/jobs?state=CANCELLED")]
@@ -89,7 +89,7 @@ def test_advice_links_to_the_node_of_a_slow_rank(server: Running, visitor: Visit
 def test_sick_nodes_come_first(server: Running, visitor: Visitor, cluster: SimCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("api.pages.routes.nodes.PAGE_SIZE", 2)
     sicken(server, cluster.nodes(), "node2")
-    server.control.nodes.acting_for(make.ANN).cordon("node1", "new fan")
+    server.control.services.nodes.acting_for(make.ANN).cordon("node1", "new fan")
     first = visitor.get("/nodes")
     assert re.search("1 of 3 nodes needs you.*node2.*fell off the bus.*by KeepStep.*Reboot.*node1.*new fan.*by ann", text(first))
     assert "node0" not in text(first)
@@ -118,14 +118,14 @@ def test_each_action_needs_a_reason_and_is_recorded(server: Running, visitor: Vi
         assert "1 to 500 characters" in text(visitor.submit(f"/nodes/node0/{action}", reason=" "), 422)
         done = visitor.submit(f"/nodes/node0/{action}", reason=f"time to {action}", actor="ann")
         assert f"time to {action}" in text(visitor.get(done.headers["location"]))
-    assert [event.reason for event in server.control.nodes.history("node0", 99) if event.actor == "ann"] == [*events.values()]
+    assert [event.reason for event in server.control.services.nodes.history("node0", 99) if event.actor == "ann"] == [*events.values()]
 
 
 def test_a_sick_node_is_uncordoned_only_by_force(server: Running, visitor: Visitor, cluster: SimCluster) -> None:
     sicken(server, cluster.nodes(), "node0")
     assert "still has a fault" in text(visitor.submit("/nodes/node0/uncordon", reason="urgent"), 409)
     visitor.submit("/nodes/node0/uncordon", reason="urgent", force="on")
-    assert server.control.nodes.node("node0").record.takes_jobs
+    assert server.control.services.nodes.node("node0").record.takes_jobs
 
 
 def test_the_breaker_is_reset_from_its_alarm(server: Running, visitor: Visitor) -> None:
@@ -133,7 +133,7 @@ def test_the_breaker_is_reset_from_its_alarm(server: Running, visitor: Visitor) 
     assert "it has stopped cordoning" in text(visitor.get("/nodes"))
     (form,) = {link(visitor.get(path), "Reset the breaker") for path in ("/jobs", "/nodes")}
     assert [visitor.submit(form, reason=reason).status_code for reason in ("", "rule fixed")] == [422, 303]
-    assert server.control.nodes.alarms().breaker_since is None
+    assert server.control.services.nodes.alarms().breaker_since is None
 
 
 def test_hostile_text_stays_text(server: Running, visitor: Visitor, cluster: SimCluster) -> None:

@@ -98,7 +98,7 @@ def test_a_retry_keeps_secrets_without_showing_them(server: Running, visitor: Vi
     send(visitor, review, stage="start")
     job = jobs(server)[0]
     assert (job.parent, job.spec.priority, job.spec.env) == (parent, 50, {"HF_TOKEN": "hidden-4", "LR": "slow"})
-    assert server.control.service._secrets.decrypt_for_job(job.id, job.spec.secrets).values == {"KEPT": "hidden-1", "NEW": "typed"}
+    assert server.control.services.jobs._secrets.decrypt_for_job(job.id, job.spec.secrets).values == {"KEPT": "hidden-1", "NEW": "typed"}
 
 
 def test_broken_encodings_are_refused(visitor: Visitor) -> None:

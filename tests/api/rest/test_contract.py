@@ -83,7 +83,9 @@ def fill(server: Running, cluster: SimCluster) -> list[str]:
         made = checkpoint(job, STEP, url=str(folder))
         server.control.store.save_update(JobUpdate(known, attempt, events, (incident(job),), (made,)), server.control.lease.require())
         if state is JobState.RUNNING:
-            group = SimGroup(build_group_spec(known, attempt, server.control.layout), 1, cluster.clock.now(), cluster.dice, cluster.storage)
+            group = SimGroup(
+                build_group_spec(known, attempt, server.control.services.layout), 1, cluster.clock.now(), cluster.dice, cluster.storage
+            )
             cluster.groups[group.key] = group
             while not group.ranks:
                 cluster.clock.at += 1

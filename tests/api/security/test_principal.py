@@ -12,7 +12,7 @@ from tests.api.conftest import Running
 def test_every_use_case_acts_for_the_principal_of_its_own_request(server: Running) -> None:
     both = [server.control.use_cases(Principal(user, user)) for user in ("ann", "bob")]
     users = [{part.principal.user for part in (here.jobs, here.queries, here.nodes, here.costs)} for here in both]
-    assert (users, server.control.service.principal) == ([{"ann"}, {"bob"}], SERVER)
+    assert (users, server.control.services.jobs.principal) == ([{"ann"}, {"bob"}], SERVER)
     assert not hasattr(both[0].queries, "save_update")
 
 

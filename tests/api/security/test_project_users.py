@@ -29,12 +29,12 @@ def list_uids(server: Running) -> dict[str, int | None]:
 
 def store_job(server: Running, **fields: str) -> Job:
     """Store a job without a look at its project's user."""
-    job = replace(server.control.service.job(server.submit()["id"]), id=new_job_id(), **fields)
+    job = replace(server.control.services.jobs.job(server.submit()["id"]), id=new_job_id(), **fields)
     return server.control.store.add_job(job, JobEvent(job.id, 0.0, "Submitted", ""), None, job.id)[0]
 
 
 def choose_user(server: Running, job: Job) -> UnixUser | None:
-    return ProjectUsers(server.control.store, server.control.layout, range(5000, 5001)).choose_user(job)
+    return ProjectUsers(server.control.store, server.control.services.layout, range(5000, 5001)).choose_user(job)
 
 
 def retry_job(server: Running, job_id: str, changes: dict[str, str]) -> GroupSpec:
@@ -42,9 +42,9 @@ def retry_job(server: Running, job_id: str, changes: dict[str, str]) -> GroupSpe
     control = server.control
     change_job(server, job_id, state=JobState.FAILED)
     answer = server.http.post(f"/api/v1/jobs/{job_id}/retry", json={"set": changes})
-    retry = control.service.job(answer.raise_for_status().json()["id"])
-    spec = build_group_spec(retry, attempt(), control.layout)
-    return ProjectUsers(control.store, control.layout, range(5000, 5001)).with_user(spec)
+    retry = control.services.jobs.job(answer.raise_for_status().json()["id"])
+    spec = build_group_spec(retry, attempt(), control.services.layout)
+    return ProjectUsers(control.store, control.services.layout, range(5000, 5001)).with_user(spec)
 
 
 def pretend_root(monkeypatch: pytest.MonkeyPatch, *obstacles: str) -> None:
@@ -76,7 +76,7 @@ def test_an_admins_job_is_refused_with_the_remedy_until_the_others_are_removed(t
 
 
 def test_admins_can_be_isolated_too(server: Running) -> None:
-    users = ProjectUsers(server.control.store, server.control.layout, range(5000, 5001), isolate_admins=True)
+    users = ProjectUsers(server.control.store, server.control.services.layout, range(5000, 5001), isolate_admins=True)
     user = users.choose_user(store_job(server))
     assert (user.uid, user.optional, list_uids(server)) == (5000, False, {"default": 5000})
 
@@ -118,7 +118,7 @@ def test_a_retry_does_not_look_for_its_original_in_a_new_storage(server: Running
     first = server.submit()["id"]
     store_checkpoints(server, first, steps, 1)
     retry = retry_job(server, first, {"checkpoint.storage": str(tmp_path / "scratch")})
-    assert retry.parent_url == (f"{server.control.layout.jobs}/{first}" if steps else None)
+    assert retry.parent_url == (f"{server.control.services.layout.jobs}/{first}" if steps else None)
 
 
 @pytest.mark.parametrize("steps", [[], [10]])

@@ -145,7 +145,7 @@ def test_an_own_jobs_id_opens_only_its_folder_and_the_server_fetches_no_web_addr
     job = submit(team, ann).json()["id"]
     for place in (f"s3://theirs/{job}", f"/usr/share/{job}", "http://169.254.169.254/latest", "s3://theirs/data?versionId=1"):
         assert refused(submit(team, ann, checkpoint={"storage": place})) == ["checkpoint.storage"], place
-    (work := Path(team.server.control.layout.jobs, job, "work")).mkdir(parents=True)
+    (work := Path(team.server.control.services.layout.jobs, job, "work")).mkdir(parents=True)
     (work / "a.txt").touch()
     assert submit(team, ann, inputs={"x": str(work)}).status_code == 201
 

@@ -42,7 +42,7 @@ class Post:
     def __init__(self, server: Running, receiver: Receiver) -> None:
         self.server, self.receiver, self.clock = server, receiver, SimClock(server.control.clock.now())
         self.place = f"127.0.0.1:{receiver.server_port}/hush"
-        self.restart(server.control.receivers._vault)
+        self.restart(server.control.services.receivers._vault)
 
     def restart(self, vault: FernetVault) -> None:
         outbox = self.server.control.store.outbox
@@ -83,7 +83,7 @@ def test_a_webhook_is_signed_and_repeated_with_the_same_id(post: Post) -> None:
     failed = post.deliver()["hook"]
     assert (failed["failing"], failed["waiting"], failed["last_error"]) == (True, 1, "the receiver answered with status 503")
     post.receiver.status = 204
-    post.restart(post.server.control.receivers._vault)
+    post.restart(post.server.control.services.receivers._vault)
     assert post.deliver(59)["hook"] == failed
     healed = post.deliver(1)["hook"]
     assert healed == failed | {"failing": False, "waiting": 0, "last_sent_at": healed["last_sent_at"]}
@@ -101,7 +101,7 @@ def test_a_storm_sends_one_message_per_minute(post: Post) -> None:
     for name in names:
         control.store.nodes.save(NodePlan(events=[NodeEventRecord(name, post.clock.now(), "NodeLost", "it left")]), None)
         post.deliver(1)
-    post.restart(control.receivers._vault)
+    post.restart(control.services.receivers._vault)
     assert post.deliver()["hook"]["waiting"] == 29
     assert post.deliver(60)["hook"]["waiting"] == 0
     assert [[item["node"] for item in message["items"]] for message in post.receiver.received] == [names[:1], names[1:]]

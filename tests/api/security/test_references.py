@@ -17,6 +17,7 @@ from orchestrator.database.statements import insert_job
 from orchestrator.database.tables import EVENTS
 from orchestrator.jobs.model.references import list_named_references, list_paths
 from orchestrator.jobs.model.states import JobState
+from orchestrator.jobs.service.references import DataReferences
 from orchestrator.jobs.service.retention import RetentionLoop
 from orchestrator.jobs.service.submission import new_job_id
 from tests.api.conftest import Running
@@ -68,9 +69,9 @@ def expire(server: Running) -> None:
     with control.store._engine.begin() as connection:
         connection.execute(update(EVENTS).values(at=1.0))
     RetentionLoop(
-        control.deletion,
+        control.services.deletion,
         control.store,
-        control.bundles,
+        control.services.bundles,
         control.clock,
         1,
     ).once()
@@ -79,7 +80,7 @@ def expire(server: Running) -> None:
 def store_job(server: Running, origin: Origin | None = None, **fields: Any) -> str:
     """Store a job without the checks of a submission."""
     job = replace(new_job(1), id=new_job_id(), spec=spec(**fields), origin=origin)
-    references = server.control.references.resolve_paths(list_paths(job.spec, origin))
+    references = DataReferences(server.control.store, server.control.services.layout).resolve_paths(list_paths(job.spec, origin))
     with server.control.store._engine.begin() as connection:
         insert_job(connection, job, submitted(job), None, {*references, *list_named_references(job.spec, origin)})
     return job.id
@@ -133,7 +134,7 @@ def test_a_url_into_a_job_in_a_bucket_keeps_it(server: Running) -> None:
 
 
 def test_a_bundle_stays_for_its_code_and_for_a_checkpoint_in_it(server: Running) -> None:
-    code, checkpoint, unused = (Path(server.control.layout.bundles, f"{digit * 64}.zip") for digit in "abc")
+    code, checkpoint, unused = (Path(server.control.services.layout.bundles, f"{digit * 64}.zip") for digit in "abc")
     code.parent.mkdir(parents=True, exist_ok=True)
     for bundle in (code, checkpoint, unused):
         bundle.touch()

@@ -29,7 +29,7 @@ def test_a_local_client_cannot_choose_its_address(team: Team) -> None:
 
 @pytest.mark.usefixtures("prompt_refusals")
 def test_a_stranger_does_not_learn_rays_error(server: Running, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setitem(vars(server.control), "cluster_problem", lambda: "no answer from 10.1.2.3")
+    monkeypatch.setitem(vars(server.control.services.health), "cluster_problem", lambda: "no answer from 10.1.2.3")
     for headers in ({}, {"Authorization": "Bearer guess"}):
         answer = httpx.get(f"{server.address}/readyz", headers=headers, trust_env=False)
         assert answer.json()["cluster_problem"]

@@ -20,7 +20,7 @@ from workers.contract.messages import CheckpointRecord
 
 
 def set_limits(server: Running, **limits: Any) -> None:
-    server.control.submission.user_limits = replace(server.control.user_limits, **limits)
+    server.control.services.submission.user_limits = replace(server.control.user_limits, **limits)
 
 
 def set_state(server: Running, job_id: str, state: str) -> None:

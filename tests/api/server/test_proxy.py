@@ -56,7 +56,7 @@ def test_the_guide_s_proxy(trusted_proxy: None, server: Running, proxy: str, cap
     context = ssl.create_default_context()
     client = Client(proxy, TOKEN)
     job = client.submit(server.spec(command=["true", "x" * 100_000]))["id"]
-    folder = Path(server.control.layout.jobs) / job / "logs" / "a1" / "g0"
+    folder = Path(server.control.services.layout.jobs) / job / "logs" / "a1" / "g0"
     folder.mkdir(parents=True)
     log = folder / "rank-0.log"
     log.write_text("first\n")

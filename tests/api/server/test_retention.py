@@ -38,7 +38,7 @@ class Yard:
 
     def look(self, keep_days: float | None) -> None:
         control = self.server.control
-        RetentionLoop(control.deletion, control.store, control.bundles, SteadyClock(), keep_days).once()
+        RetentionLoop(control.services.deletion, control.store, control.services.bundles, SteadyClock(), keep_days).once()
 
     def ended_job(self, days_ago: float, **spec: object) -> str:
         job_id = str(self.server.submit(**spec)["id"])
@@ -125,7 +125,7 @@ def test_a_running_server_applies_retention_on_its_own(yard: Yard, monkeypatch: 
 
     control = yard.server.control
     old = yard.ended_job(8)
-    monkeypatch.setattr(control.deletion, "_store", Watched(control.store._engine))
+    monkeypatch.setattr(control.services.deletion, "_store", Watched(control.store._engine))
     with run_control_loops(control, keep_days=7):
         assert deleted.wait(30)
     assert (yard.ids(), yard.folder(old).exists()) == (set(), False)
@@ -153,7 +153,9 @@ def test_a_pinned_checkpoint_keeps_its_job(yard: Yard) -> None:
     job_id = yard.ended_job(8)
     record = CheckpointRecord(job_id, 1, 0, 10, str(yard.folder(job_id)), 1, 1, 1, time.time(), 0.1)
     store = yard.server.control.store
-    store.save_update(JobUpdate(yard.server.control.service.job(job_id), None, checkpoints=(record,)), yard.server.control.lease.require())
+    store.save_update(
+        JobUpdate(yard.server.control.services.jobs.job(job_id), None, checkpoints=(record,)), yard.server.control.lease.require()
+    )
     store.save_pin(job_id, record.url, time.time())
     yard.look(7)
     assert yard.ids() == {job_id}

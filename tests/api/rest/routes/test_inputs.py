@@ -43,7 +43,7 @@ def on_a_node(server: Running, job_id: str, node_name: str = "node") -> dict[str
     assert job is not None
     node, attempt = Node(server.state_dir / node_name), Attempt(job_id, 1, AttemptState.PLANNED, (NodePlace(0, "n"),), 1, 0, 0, 0.0)
     try:
-        node.prepare(build_group_spec(job, attempt, server.control.layout))
+        node.prepare(build_group_spec(job, attempt, server.control.services.layout))
     finally:
         node.close()
     top = node.work / "inputs/data"

@@ -135,9 +135,9 @@ def test_a_cancel_by_force_is_one_without_grace(server: Running) -> None:
     both = server.http.post(f"/api/v1/jobs/{job}/cancel", json={"grace_s": 5, "force": True})
     assert (both.status_code, [e["field"] for e in both.json()["errors"]]) == (422, ["force"])
     assert "use either force or grace_s" in both.json()["errors"][0]["message"]
-    assert server.control.service.job(job).stop is None
+    assert server.control.services.jobs.job(job).stop is None
     assert server.http.post(f"/api/v1/jobs/{job}/cancel", json={"force": True}).status_code == 200
-    forced = server.control.service.job(job)
+    forced = server.control.services.jobs.job(job)
     assert forced.stop == Stop(StopCause.CANCEL, grace_s=0, saves=False)
 
 

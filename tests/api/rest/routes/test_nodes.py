@@ -109,7 +109,7 @@ def test_the_webhook_misses_nothing(server: Running, cluster: SimCluster, receiv
     caplog.set_level(logging.INFO)
     control, url = server.control, f"http://127.0.0.1:{receiver.server_port}/top-secret"
     clock = SimClock(control.clock.now())
-    receivers = ReceiverService(control.store.outbox, control.receivers._vault, clock, url)
+    receivers = ReceiverService(control.store.outbox, control.services.receivers._vault, clock, url)
     receivers.save_setting()
     sicken(server, cluster)
     cluster.down.add("node1")
@@ -138,5 +138,5 @@ def test_the_webhook_misses_nothing(server: Running, cluster: SimCluster, receiv
     assert [(target["name"], target["waiting"], target["dropped"]) for target in Client().targets()] == [("webhook_url", 0, 1)]
     with pytest.raises(ApiError, match="KEEPSTEP_WEBHOOK_URL"):
         Client().remove_target("webhook_url")
-    control.receivers.save_setting()
+    control.services.receivers.save_setting()
     assert Client().targets() == []

@@ -120,7 +120,7 @@ def test_the_command_line_takes_null_from_its_environment(server: Running, tmp_p
     shown = keepstep("get", job["id"]).stdout
     assert "MY_TOKEN, OTHER" in shown
     assert VALUE not in done.stdout + done.stderr + shown
-    values = server.control.service._secrets.decrypt_for_job(job["id"], job["spec"]["secrets"]).values
+    values = server.control.services.jobs._secrets.decrypt_for_job(job["id"], job["spec"]["secrets"]).values
     assert values == {"MY_TOKEN": VALUE + "x", "OTHER": VALUE}
 
 
@@ -133,7 +133,7 @@ def test_what_looks_like_a_secret_in_env_is_kept_for_the_ranks_and_not_shown(ser
     again = server.http.post(f"/api/v1/jobs/{job['id']}/retry", json={}).json()
     for path in (f"/jobs/{job['id']}", f"/jobs/{again['id']}", "/jobs", f"/jobs/{job['id']}/events"):
         assert VALUE not in server.http.get(f"/api/v1{path}").text
-    assert server.control.service.job(again["id"]).spec.env == env
+    assert server.control.services.jobs.job(again["id"]).spec.env == env
 
 
 def test_the_command_line_says_where_a_secret_belongs(server: Running, tmp_path: Path) -> None:
@@ -143,7 +143,7 @@ def test_the_command_line_says_where_a_secret_belongs(server: Running, tmp_path:
     done = keepstep("submit", "-f", path, "-d", "--json", MY_TOKEN=VALUE)
     assert (done.returncode, VALUE in done.stdout + done.stderr) == (0, False)
     assert "env: move MY_TOKEN to `secrets`" in done.stderr
-    assert server.control.service.job(json.loads(done.stdout)["id"]).spec.env == {"MY_TOKEN": VALUE, "EPOCHS": "3"}
+    assert server.control.services.jobs.job(json.loads(done.stdout)["id"]).spec.env == {"MY_TOKEN": VALUE, "EPOCHS": "3"}
 
 
 @pytest.mark.parametrize("text", [f"*{VALUE}", f"!{VALUE} x", f'"{VALUE}', f"{VALUE}: {VALUE}: x", f"@{VALUE}", f"[{VALUE}"])
