@@ -471,27 +471,14 @@ class Client(NodeClient, AccountClient, ReceiverClient):
         return self._post_action(job, "resume")
 
     def change(self, job: str, changes: Mapping[str, Any]) -> Job:
-        """Change budgets, priority or secrets of an active job, such as
-        ``{"priority": 70, "secrets.HF_TOKEN": token}``.
+        """Change an active job, such as ``{"priority": 70, "secrets.HF_TOKEN": token}``.
+
+        The other fields are the budgets under ``restart``, ``max_cost`` (None removes the limit; a
+        job that the old one has suspended resumes), and ``preemptible`` (only True, so that the job
+        may borrow GPUs). If one change is refused, none is made.
         """
         return cast(
             "Job", self._server.post(_job_path(job), {"set": dict(changes)}, idempotent=True)
-        )
-
-    def set_max_cost(self, job: str, amount: float | None) -> Job:
-        """Change the cost limit of a job; None removes it.
-
-        If the old limit has suspended the job, it resumes.
-        """
-        return cast("Job", self._server.post(_job_path(job), {"max_cost": amount}))
-
-    def make_preemptible(self, job: str) -> Job:
-        """Let KeepStep stop a job for other jobs, so that it may borrow GPUs.
-
-        You cannot undo this.
-        """
-        return cast(
-            "Job", self._server.post(_job_path(job), {"preemptible": True}, idempotent=True)
         )
 
     def _post_action(self, job: str, verb: str, body: dict[str, Any] | None = None) -> Job:

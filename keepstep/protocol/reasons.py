@@ -145,10 +145,8 @@ class EventReason(StrEnum):
     """
 
     # User actions
-    MADE_PREEMPTIBLE = "MadePreemptible"
-    """someone ran `keepstep job set --preemptible`, so the job may borrow GPUs"""
     SPEC_CHANGED = "SpecChanged"
-    """`keepstep job set` changed budgets, priority or secrets"""
+    """`keepstep job set` changed budgets, priority, secrets, `max_cost` or `preemptible`"""
     RESUME_REQUESTED = "ResumeRequested"
     """you asked to resume the job"""
     DELETED = "Deleted"
@@ -263,8 +261,6 @@ class EventReason(StrEnum):
     """a GPU of the running job did no work for 3 minutes"""
     COST_UNKNOWN = "CostUnknown"
     """the job has a `max_cost`, but its nodes have no price"""
-    COST_LIMIT_CHANGED = "CostLimitChanged"
-    """you changed `max_cost`"""
 
     # Other
     ENDING = "Ending"

@@ -9,15 +9,20 @@ from fastapi import APIRouter, Request, Response
 from pydantic import Field
 
 from api.http import threads
+from api.http.body import RequestBody
 from api.http.errors import HttpError
 from api.pages.forms import CheckedForm, validate_form
 from api.pages.rendering import redirect
 from api.pages.routes.job import render_job_page
 from api.pages.views.job_actions import FAULTS
 from api.rest.dependencies import InjectedUseCases, JobRefParam
-from api.rest.routes.jobs import ChangeRequest, DrillRequest
+from api.rest.routes.jobs import DrillRequest
 
 router = APIRouter(prefix="/jobs/{ref}")
+
+
+class LimitForm(RequestBody):
+    max_cost: float
 
 
 class DrillForm(DrillRequest):
@@ -71,8 +76,8 @@ def confirm_limit(use_cases: InjectedUseCases, request: Request, ref: JobRefPara
 
 @router.post("/limit")
 def set_limit(use_cases: InjectedUseCases, ref: JobRefParam, form: CheckedForm) -> Response:
-    change = validate_form(ChangeRequest, {"max_cost": form.get("max_cost", "")})
-    job = use_cases.jobs.set_max_cost(ref, change.max_cost)
+    limit_form = validate_form(LimitForm, form)
+    job = use_cases.jobs.change(ref, {"max_cost": limit_form.max_cost})
     return redirect(f"/jobs/{job.id}")
 
 

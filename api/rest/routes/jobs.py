@@ -115,39 +115,17 @@ class RetryRequest(RequestBody):
 class ChangeRequest(RequestBody):
     """What to change while the job is active. A field that you leave out stays as it is."""
 
-    max_cost: float | None = Field(
-        None, gt=0, le=1e12, description="The new cost limit, above 0, up to 10^12; null: no limit."
-    )
-    preemptible: bool | None = Field(
-        None,
-        description="Only true: KeepStep may stop the job for another one, so it may borrow GPUs.",
-    )
     set: dict[str, JsonValue] = Field(
-        default_factory=dict,
+        min_length=1,
         description=(
-            "New values by dotted name: `priority`, `restart.max_user_errors`, "
+            "New values by dotted name: `priority`, `max_cost` (null: no limit), "
+            "`preemptible` (only true), `restart.max_user_errors`, "
             "`restart.max_infrastructure`, `restart.window_hours`, "
             "and `secrets.NAME` for a secret that the job has. "
             "Ranks get a secret at their next start."
         ),
         examples=[{"priority": 70}],
     )
-
-    @model_validator(mode="after")
-    def _has_a_change(self) -> ChangeRequest:
-        if self.preemptible is False:
-            raise make_spec_error(
-                "can only become true, because the job may hold borrowed GPUs; "
-                "cancel it, and retry it with false",
-                "preemptible",
-            )
-        if "max_cost" not in self.model_fields_set and not self.preemptible and not self.set:
-            raise make_spec_error(
-                "is required unless you set preemptible or other fields; "
-                "give an amount, or null for no limit",
-                "max_cost",
-            )
-        return self
 
 
 class DrillRequest(RequestBody):
@@ -451,19 +429,10 @@ def change_job(
 ) -> schemas.Job:
     """Changes the budgets, priority, secrets or cost limit of a job, or lets it borrow GPUs.
 
-    If its old limit has suspended it,
-    it resumes by itself. Returns 409 if it has ended, or has spent the new limit too.
+    A refused request changes nothing. If its old limit has suspended the job, it resumes by itself.
+    Returns 409 if it has ended, and 422 if it has spent the new limit too.
     """
-    changed = use_cases.jobs.find_unambiguous(ref)
-    # A refused request must change nothing. ``change`` saves first, after its own checks.
-    use_cases.jobs.check_max_cost(changed, asked.max_cost)
-    if asked.set:
-        changed = use_cases.jobs.change(changed.id, asked.set)
-    if "max_cost" in asked.model_fields_set:
-        changed = use_cases.jobs.set_max_cost(changed.id, asked.max_cost)
-    if asked.preemptible:
-        changed = use_cases.jobs.make_preemptible(changed.id)
-    return _job_response(use_cases, changed)
+    return _job_response(use_cases, use_cases.jobs.change(ref, asked.set))
 
 
 @router.post(

@@ -635,21 +635,16 @@ def set_job(
     from keepstep.cli.spec_overrides import parse_changes
 
     fields = parse_changes(settings or ())
-    if max_cost is None and not preemptible and not fields:
+    if max_cost is not None:
+        fields["max_cost"] = parse_max_cost(max_cost)
+    if preemptible:
+        fields["preemptible"] = True
+    if not fields:
         raise BadInput("nothing to change; add FIELD=VALUE, `--max-cost AMOUNT` or `--preemptible`")
-    client = connect(state_dir, reason)
-    summaries = []
-    if fields:
-        changed = client.change(job, fields)
-        summaries.append(f"changed {', '.join(fields)}")
+    changed = connect(state_dir, reason).change(job, fields)
+    summaries = [f"changed {', '.join(fields)}"]
     if any(name.startswith("secrets.") for name in fields):
         summaries.append("the ranks get new secrets at their next start")
-    if max_cost is not None:
-        changed = client.set_max_cost(job, parse_max_cost(max_cost))
-        summaries.append(f"max_cost is {max_cost}")
-    if preemptible:
-        changed = client.make_preemptible(job)
-        summaries.append("it can be preempted, and may borrow GPUs")
     _print_request_result(changed, "; ".join([*summaries, "the job is"]), as_json)
 
 

@@ -43,7 +43,7 @@ class SqlCostLimits:
         Return the owner with its new limit. If the stored limit is no longer the one in ``owner``,
         save nothing and return None.
 
-        ``fence`` is the fencing token of the leading server's lease, or None for a user's request.
+        ``fence`` is the fencing token of the leading server's lease.
         Raises LeaseLost if another server leads now.
         """
         changes: dict[str, Any] = {"cost_limit": limit}

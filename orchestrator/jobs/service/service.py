@@ -10,6 +10,7 @@ of its event.
 
 from __future__ import annotations
 
+import json
 import threading
 from collections.abc import Callable, Mapping
 from dataclasses import replace
@@ -210,69 +211,12 @@ class JobService(ScopedService):
             text = f"job {job.id} cannot resume: {describe_stop(job, stop)}"
             raise RefusedError("job_is_held", text)
 
-    def set_max_cost(self, ref: str, amount: float | None) -> Job:
-        """Change the cost limit of a job, or remove it if ``amount`` is None.
-
-        A job that the old one has stopped then resumes. Raises NotFoundError, InvalidSpecError,
-        RefusedError ``job_is_final``, ``job_is_cancelling``, ``limit_already_spent``,
-        ``ambiguous_name``.
-        """
-        for _ in range(_TRIES):
-            job = self.find_unambiguous(ref)
-            self.check_max_cost(job, amount)
-            limit = None
-            limit_text = "none"
-            if amount is not None:
-                limit = CostLimit(amount)
-                limit_text = format_money(amount, self._costs.currency)
-            text = f"{self.principal.who} set max_cost to {limit_text}"
-            event = JobEvent(job.id, self._clock.now(), str(EventReason.COST_LIMIT_CHANGED), text)
-            saved = self._store.limits.save(job, limit, [event])
-            if saved:  # else the limit has changed meanwhile
-                self.principal.audit(detail=text)
-                log_events(event)
-                self._wake.set()
-                return saved
-        raise VersionConflictError(f"job {ref} kept changing")
-
-    def check_max_cost(self, job: Job, amount: float | None) -> None:
-        """Raise if ``set_max_cost`` would refuse this limit."""
-        require_verb_allowed(JobVerb.SUSPEND, job)  # the same states allow both
-        if amount is None:
-            return
-        self._costs.require_prices()
-        costs = self._costs.acting_for(SERVER)  # a limit counts all costs, whoever asks
-        spent = costs.sum_by_job([job.id])[job.id].cost() or 0.0
-        old = job.cost_limit
-        # If the old limit has stopped the job, the new one must exceed both that limit and the cost
-        # so far.
-        if old is not None and old.reached and amount <= max(spent, old.amount):
-            text = (
-                f"job {job.id} has reached its limit of {old.amount:g}, "
-                f"and has cost {format_money(spent, self._costs.currency)}"
-            )
-            raise RefusedError("limit_already_spent", f"{text}; give more than both", "max_cost")
-
-    def make_preemptible(self, ref: str) -> Job:
-        """Make a job preemptible, so that it may borrow GPUs.
-
-        There is no way back, because a borrower could then keep another project's quota. Raises
-        like ``suspend``.
-        """
-        text = f"{self.principal.who} made the job preemptible, so it may borrow GPUs"
-
-        def mark_preemptible(job: Job) -> tuple[Job, str]:
-            return replace(job, spec=job.spec.model_copy(update={"preemptible": True})), text
-
-        return self._save_intent(
-            ref, JobVerb.SUSPEND, EventReason.MADE_PREEMPTIBLE, mark_preemptible
-        )
-
     def change(self, ref: str, changes: Mapping[str, Any]) -> Job:
-        """Change budgets, priority or secrets of a job.
+        """Change the LIVE_FIELDS or secrets of a job, by dotted name, in one transaction.
 
-        A job that pauses then tries at once. Raises like ``suspend``, InvalidSpecError,
-        ForbiddenError, RefusedError ``secrets_locked``.
+        A job that pauses then tries at once, and one that its old ``max_cost`` has stopped resumes.
+        Raises like ``suspend``, InvalidSpecError, ForbiddenError, RefusedError ``secrets_locked``,
+        ``limit_already_spent``.
         """
         target = self.find_unambiguous(ref)
         _, new_secrets = with_live_changes(target.spec, changes)
@@ -282,7 +226,7 @@ class JobService(ScopedService):
             )
         # All changes outside LIVE_FIELDS are secrets, whose values the event must not show.
         descriptions = (
-            f"{name} to {value if name in LIVE_FIELDS else 'a new value'}"
+            f"{name} to {json.dumps(value) if name in LIVE_FIELDS else 'a new value'}"
             for name, value in changes.items()
         )
         text = f"{self.principal.who} set {', '.join(descriptions)}"
@@ -295,10 +239,12 @@ class JobService(ScopedService):
             # The stored spec holds no secret values. ``_save_intent`` encrypts and saves those.
             fields = {name: value for name, value in changes.items() if name in LIVE_FIELDS}
             spec, _ = with_live_changes(job.spec, fields)
+            if "max_cost" in fields:
+                job = replace(job, cost_limit=self._build_cost_limit(job, spec.max_cost))
             return replace(job, spec=spec, scheduling=scheduling), text
 
         try:
-            self._save_intent(
+            return self._save_intent(
                 target.id, JobVerb.SUSPEND, EventReason.SPEC_CHANGED, apply_changes, new_secrets
             )
         except Locked as error:
@@ -307,12 +253,22 @@ class JobService(ScopedService):
                 f"the other secrets of job {target.id} cannot be decrypted: {error}; "
                 "set all of them",
             ) from error
-        for warning in masking_warnings(new_secrets):
-            self.add_event(
-                self.job(target.id),
-                JobEvent(target.id, self._clock.now(), str(EventReason.SECRET_NOT_MASKED), warning),
-            )
-        return self.job(target.id)
+
+    def _build_cost_limit(self, job: Job, amount: float | None) -> CostLimit | None:
+        if amount is None:
+            return None
+        self._costs.require_prices()
+        old = job.cost_limit
+        if old is not None and old.reached:
+            costs = self._costs.acting_for(SERVER)  # a limit counts all costs, whoever asks
+            spent = costs.sum_by_job([job.id])[job.id].cost() or 0.0
+            if amount <= max(spent, old.amount):
+                text = (
+                    f"job {job.id} has reached its limit of {old.amount:g}, "
+                    f"and has cost {format_money(spent, self._costs.currency)}; give more than both"
+                )
+                raise RefusedError("limit_already_spent", text, "max_cost")
+        return CostLimit(amount)
 
     def _save_intent(
         self,
@@ -336,15 +292,19 @@ class JobService(ScopedService):
             event = JobEvent(
                 job.id, self._clock.now(), str(reason), text, attempt=job.attempt or None
             )
+            warnings = [
+                replace(event, reason=str(EventReason.SECRET_NOT_MASKED), message=warning)
+                for warning in masking_warnings(secrets or {})
+            ]
             sealed = self._secrets.merge(job, job.spec.secrets, secrets) if secrets else None
             try:
                 saved = self._store.save_intent(
-                    changed, event, with_spec=changed.spec != job.spec, sealed=sealed
+                    changed, event, *warnings, with_spec=changed.spec != job.spec, sealed=sealed
                 )
             except VersionConflictError:
                 continue
             self.principal.audit(detail=text)
-            log_events(event)
+            log_events(event, *warnings)
             self._wake.set()
             return saved
         raise VersionConflictError(f"job {ref} kept changing")

@@ -24,6 +24,8 @@ from orchestrator.jobs.spec.sections import FOLLOW_GPUS
 BELONGS_TO = {"strategy": "framework"}
 LIVE_FIELDS = (
     "priority",
+    "max_cost",
+    "preemptible",
     "restart.max_user_errors",
     "restart.max_infrastructure",
     "restart.window_hours",
@@ -80,13 +82,21 @@ def with_live_changes(
     """
     allowed = (*LIVE_FIELDS, *(f"secrets.{name}" for name in spec.secrets))
     # The error must not repeat a wrong name, because that may be a secret's value.
-    if any(name not in allowed or value is None for name, value in changes.items()):
+    removed = {name for name, value in changes.items() if value is None}
+    if changes.keys() - allowed or removed - {"max_cost"}:
         text = (
             f"an active job takes new values only for {', '.join(allowed)}. "
             "For other changes, cancel it and use `keepstep retry --set`"
         )
         raise InvalidSpecError(FieldError("set", text))
-    # Validate the whole changed spec, but take over only the two parts that hold the LIVE_FIELDS.
+    # A borrower that could not be preempted would keep another project's quota.
+    if changes.get("preemptible", True) is not True:
+        text = (
+            "can only become true, because the job may hold borrowed GPUs; "
+            "cancel it, and retry it with false"
+        )
+        raise InvalidSpecError(FieldError("preemptible", text))
+    # Validate the whole changed spec, but take over only the parts that hold the LIVE_FIELDS.
     changed, values = split_secret_values(with_changes(spec, changes))
-    updated = spec.model_copy(update={"priority": changed.priority, "restart": changed.restart})
-    return updated, values
+    parts = {name.partition(".")[0] for name in LIVE_FIELDS}
+    return spec.model_copy(update={part: getattr(changed, part) for part in parts}), values

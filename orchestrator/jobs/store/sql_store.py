@@ -101,7 +101,7 @@ from orchestrator.notifications.rules.messages import audit_preemptions, build_j
 from orchestrator.notifications.store import SqlOutbox, add_notifications
 from workers.contract.messages import CheckpointCheck, CheckpointRecord, Incident
 
-_INTENT_COLUMNS = ("stop", "suspended_by", STATUS)
+_INTENT_COLUMNS = ("stop", "suspended_by", "cost_limit", STATUS)
 _DECIDED_COLUMNS = (
     "state",
     "reason",
@@ -252,9 +252,9 @@ class SqlStore(JobQueries):
         return decode_row(Job, JOBS, name_columns(JOBS, job_columns))
 
     def save_intent(
-        self, job: Job, event: JobEvent, with_spec: bool = False, sealed: str | None = None
+        self, job: Job, *events: JobEvent, with_spec: bool = False, sealed: str | None = None
     ) -> Job:
-        """Save what a user wants of a job, such as a cancel, with its event. Return the job.
+        """Save what a user wants of a job, such as a cancel, with its events. Return the job.
 
         ``with_spec``: save its spec too. ``sealed``: new encrypted secrets. Raises
         VersionConflictError if ``job.version`` is outdated.
@@ -264,7 +264,7 @@ class SqlStore(JobQueries):
             saved = guarded_update(connection, job, column_names)
             if sealed is not None:
                 upsert(connection, SECRETS, [{"job_id": job.id, "sealed": sealed}], ("job_id",))
-            insert_events(connection, job, [event])
+            insert_events(connection, job, events)
         return saved
 
     def cancel_labeled(

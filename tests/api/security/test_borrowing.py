@@ -45,7 +45,7 @@ def test_a_plan_names_the_option_instead(server: Running) -> None:
     assert Client().plan(server.spec(resources=ONE_GPU))["message"].endswith("add `--set preemptible=true`")
 
 
-@pytest.mark.parametrize("body", [{}, {"preemptible": False}, {"preemptible": None}])
+@pytest.mark.parametrize("body", [{}, {"set": {}}, {"set": {"preemptible": False}}, {"set": {"preemptible": None}}])
 def test_there_is_no_way_back(server: Running, body: dict[str, Any]) -> None:
     job_id = server.submit(preemptible=True)["id"]
     assert server.http.post(f"/api/v1/jobs/{job_id}", json=body).status_code == 422

@@ -72,7 +72,7 @@ def test_each_route_refuses_who_may_not(team: Team, role: str, of_pages: bool) -
             fields = {"drill": {"fault": "kill"}, "limit": {"max_cost": "5"}}.get(path.rpartition("/")[2], {"stage": "edit"})
             answer = browser.request(method, path, data={"csrf": csrf} | fields)
         else:
-            body = {"fault": "kill"} if path.endswith("drills") else {"max_cost": None} if template.endswith("{ref}") else {}
+            body = {"fault": "kill"} if path.endswith("drills") else {"set": {"max_cost": None}} if template.endswith("{ref}") else {}
             answer = client.request(
                 method, team.server.address + path, json=body, params={"path": "x"} if "/files/download" in path else {}
             )

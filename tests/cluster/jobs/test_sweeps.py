@@ -61,6 +61,6 @@ def test_a_job_stops_at_its_cost_limit_and_loses_no_step(server: Server) -> None
     assert (stopped["reason"], stopped["checkpoint_step"]) == ("CostLimitReached", stopped["best_step"])
     assert job.reasons().count("CostWarning") == 1
     assert 9 < server.get(f"/jobs/{job.id}/ledger")["cost"] < 24
-    server.post(f"/jobs/{job.id}", {"max_cost": 1000}).raise_for_status()
+    server.post(f"/jobs/{job.id}", {"set": {"max_cost": 1000}}).raise_for_status()
     job.wait_step(stopped["best_step"] + 1)
     assert (job.items("incidents"), server.get(f"/jobs/{job.id}/ledger")["buckets"]["repeated_steps"]) == ([], 0)

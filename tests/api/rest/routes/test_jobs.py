@@ -335,6 +335,6 @@ def test_times_are_utc_with_z() -> None:
 def test_a_refused_change_changes_nothing(server: Running) -> None:
     job = server.submit()
     path = f"/api/v1/jobs/{job['id']}"
-    without_prices = server.http.post(path, json={"set": {"priority": 99}, "max_cost": 5, "preemptible": True})
+    without_prices = server.http.post(path, json={"set": {"priority": 99, "max_cost": 5, "preemptible": True}})
     assert without_prices.status_code == 422
     assert server.http.get(path).json() == job

@@ -29,8 +29,8 @@ def test_a_job_is_warned_and_suspended_and_resumes_with_a_higher_limit(lab: Lab)
     with pytest.raises(RefusedError, match="has reached its max_cost of 60"):
         lab.service.resume(job.id)
     with pytest.raises(RefusedError, match="give more than both"):
-        lab.service.set_max_cost(job.id, 60.0)
-    lab.service.set_max_cost(job.id, 120.0)
+        lab.service.change(job.id, {"max_cost": 60.0})
+    lab.service.change(job.id, {"max_cost": 120.0})
     lab.until(job, lambda now: now.attempt == 2 and is_stopped(now))
     assert (lab.spent(job), lab.store.brief_incidents(job.id)) == (pytest.approx(124, abs=4), [])
 
@@ -46,7 +46,7 @@ def test_a_job_that_cannot_save_stops_anyway_and_says_what_it_repeats(lab: Lab) 
 
 @pytest.mark.slow
 def test_a_retry_keeps_a_limit_that_was_set_later(lab: Lab) -> None:
-    job = lab.service.set_max_cost(lab.submit().id, 500.0)
+    job = lab.service.change(lab.submit().id, {"max_cost": 500.0})
     assert lab.submission.retry(lab.until(job).id)[0].cost_limit == CostLimit(500)
 
 
@@ -54,7 +54,7 @@ def test_a_retry_keeps_a_limit_that_was_set_later(lab: Lab) -> None:
 def test_a_higher_limit_does_not_resume_what_its_user_has_suspended(lab: Lab) -> None:
     job = lab.until(lab.submit(max_cost=20.0, **LONG), is_stopped)
     lab.service.suspend(job.id)
-    lab.service.set_max_cost(job.id, None)
+    lab.service.change(job.id, {"max_cost": None})
     lab.look(3)
     assert (lab.get(job).state, lab.get(job).reason) == (JobState.SUSPENDED, "Suspended")
 

@@ -8,6 +8,7 @@ import pytest
 
 from orchestrator.accounts.model.permissions import UserRole
 from orchestrator.accounts.principal import Principal
+from orchestrator.costs.model.cost_limits import CostLimit
 from orchestrator.errors import ForbiddenError
 from orchestrator.jobs.spec.errors import InvalidSpecError
 from tests.orchestrator.jobs.loop.conftest import Lab
@@ -20,6 +21,9 @@ SECRETS = {"TOKEN": "old-value", "OTHER": "kept-value"}
     "changes",
     [
         {"priority": 101},
+        {"priority": None},
+        {"max_cost": 0},
+        {"preemptible": False},
         {"restart.max_user_errors": -1},
         {"resources.nodes": 2},
         {"restart": {"stop_on_nan": True}},
@@ -43,6 +47,14 @@ def test_a_colleague_changes_the_priority_but_no_secret(lab: Lab) -> None:
     assert audited["detail"].endswith("set priority to 70")
     with pytest.raises(ForbiddenError, match="or an admin"):
         colleague.change(job.id, {"secrets.TOKEN": "new-value"})
+
+
+def test_several_changes_are_one_write(lab: Lab) -> None:
+    job = lab.submit()
+    lab.service.change(job.id, {"priority": 70, "max_cost": 5, "preemptible": True})
+    saved = lab.get(job)
+    assert (saved.spec.priority, saved.cost_limit, saved.spec.preemptible) == (70, CostLimit(5), True)
+    assert saved.version == job.version + 1
 
 
 def test_a_job_starts_with_its_changed_secret(lab: Lab) -> None:

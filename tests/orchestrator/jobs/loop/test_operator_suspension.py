@@ -27,8 +27,7 @@ def test_only_an_operator_resumes(lab: Lab, order: tuple[Principal, ...]) -> Non
     for principal in order:
         lab.service.acting_for(principal).suspend(job.id)
         lab.look()
-    owner.set_max_cost(job.id, 1e6)
-    owner.make_preemptible(job.id)
+    owner.change(job.id, {"max_cost": 1e6, "preemptible": True})
     with pytest.raises(ForbiddenError, match=r"suspension by olga .* ask an operator"):
         owner.resume(job.id)
     lab.look(2)
