@@ -22,7 +22,8 @@ import time
 from collections.abc import AsyncGenerator, Callable, Generator, Iterator
 from dataclasses import dataclass, field
 from itertools import accumulate
-from operator import itemgetter
+from operator import attrgetter
+from typing import NamedTuple
 
 from fastapi.concurrency import run_in_threadpool
 
@@ -102,13 +103,28 @@ def parse_cursor(text: str) -> LogStreamCursor:
     return LogStreamCursor(int(attempt), int(generation), positions)
 
 
+class LogLine(NamedTuple):
+    """A line of a rank's log, which ends after ``end`` bytes of ``chunk``.
+
+    ``at``: Unix nanoseconds; 0 if unknown. An empty ``text`` is a skipped piece of a progress bar.
+    """
+
+    at: int
+    rank: int
+    text: str
+    chunk: LogChunk
+    end: int
+
+
 class PlainTextFormat:
-    """Formats log lines as plain text, instead of as server-sent events.
+    """Formats a stream as plain text, which has only the lines.
 
     ``timed``: each line begins with its time. ``prefixed``: each line begins with its rank. With
     either, the parts of a long line become lines of their own. ``marked``: a line announces each
     restart.
     """
+
+    keepalive = b""
 
     def __init__(self, timed: bool, prefixed: bool, marked: bool) -> None:
         self._timed = timed
@@ -117,49 +133,55 @@ class PlainTextFormat:
         self._generation: int | None = None
         self._at_line_start = True
 
-    def line(self, rank: int, at: int, text: str, cursor: LogStreamCursor) -> str:
-        """Format one line. ``at``: its time in Unix nanoseconds; 0 if unknown."""
+    def format_line(self, line: LogLine, cursor: LogStreamCursor) -> str:
         restart_note = ""
         is_new_generation = self._generation not in (None, cursor.generation)
         if self._marked and is_new_generation:
             restart_note = f"[keepstep] ranks were restarted: generation {cursor.generation}\n"
             if not self._at_line_start:
                 restart_note = "\n" + restart_note
-        shown_rank = rank if self._prefixed else None
-        shown_time = (format_log_time(at) or NO_TIME) if self._timed else None
-        text = label_line(text, shown_rank, shown_time)
+        shown_rank = line.rank if self._prefixed else None
+        shown_time = (format_log_time(line.at) or NO_TIME) if self._timed else None
+        text = label_line(line.text, shown_rank, shown_time)
         self._generation = cursor.generation
         self._at_line_start = text.endswith("\n")
         return restart_note + text
 
+    def format_job(self, kind: str, job: Job) -> bytes:
+        return b""
 
-def _format_log_event(rank: int, at: int, text: str, cursor: LogStreamCursor) -> str:
-    return format_sse_event(
-        "log",
-        {
+
+class EventFormat:
+    """Formats a stream as events: ``log`` for each line, and ``job`` or ``end`` for the job."""
+
+    keepalive = KEEPALIVE_COMMENT.encode()
+
+    def format_line(self, line: LogLine, cursor: LogStreamCursor) -> str:
+        """Move the cursor behind the line, and return an event with that cursor as its id."""
+        # Positions are expensive, so the reader itself moves the cursor only after each chunk.
+        cursor.positions[line.rank] = line.chunk.position(line.end)
+        data = {
             "attempt": cursor.attempt,
             "generation": cursor.generation,
-            "rank": rank,
-            "at": format_log_time(at),
-            "text": text,
-        },
-        cursor,
-    )
+            "rank": line.rank,
+            "at": format_log_time(line.at),
+            "text": line.text,
+        }
+        return format_sse_event("log", data, cursor)
+
+    def format_job(self, kind: str, job: Job) -> bytes:
+        data = {
+            "id": job.id,
+            "state": job.state,
+            "reason": job.reason,
+            "message": job.message,
+            "generation": job.generation,
+            "message_source": job.message_source,
+        }
+        return format_sse_event(kind, data | describe_protection(job)).encode()
 
 
-def _format_job_event(kind: str, job: Job, plain: PlainTextFormat | None) -> bytes:
-    """Return an event with the job's state. Plain text has no such events, so it gets b""."""
-    if plain:
-        return b""
-    data = {
-        "id": job.id,
-        "state": job.state,
-        "reason": job.reason,
-        "message": job.message,
-        "generation": job.generation,
-        "message_source": job.message_source,
-    }
-    return format_sse_event(kind, data | describe_protection(job)).encode()
+LogFormat = PlainTextFormat | EventFormat
 
 
 async def stream_logs(
@@ -168,13 +190,13 @@ async def stream_logs(
     job: Job,
     reload_job: Callable[[], Job],
     since: LogStreamCursor | None,
-    plain: PlainTextFormat | None,
+    log_format: LogFormat,
 ) -> AsyncGenerator[bytes]:
     """Yield the ``selection`` output of the newest attempt, or of the requested generation.
 
     With ``follow``, this ends when the job is final or the requested generation is over.
-    ``since``: where an earlier stream broke off. Without ``plain``, it yields events: ``log`` for
-    each line, ``job`` at the start and for changes of the job, and finally ``end``.
+    ``since``: where an earlier stream broke off. The job's state comes at the start, at each
+    change, and at the end.
     """
     attempt = job.attempt
     reloaded_at = time.monotonic()
@@ -196,7 +218,7 @@ async def stream_logs(
             job.spec.resources.world_size,
         )
     cursor = since or _oldest_cursor(start_cursors)
-    yield _format_job_event("job", job, plain)
+    yield log_format.format_job("job", job)
     # Each pass sends the new output of the cursor's generation. If there is none, it moves on to
     # the next generation, ends the stream, or waits.
     while True:
@@ -207,7 +229,7 @@ async def stream_logs(
             reloaded_at = time.monotonic()
             expects_more = not job.state.final
             if _visible_job_state(job) != _visible_job_state(previous_job):
-                yield _format_job_event("job", job, plain)
+                yield log_format.format_job("job", job)
         # The job had no logs so far. Whatever has appeared since is new, so start at its beginning.
         # Without a tail, ``world_size`` is not used.
         if cursor is None:
@@ -222,9 +244,8 @@ async def stream_logs(
         flush = not expects_more or has_waited_for_late_output or len(later_generations) > 1
         has_sent = False
         if cursor is not None:
-            async for data in lane.iterate(
-                _read_new_output(logs, selection.rank, cursor, flush, plain)
-            ):
+            lines = _read_new_lines(logs, selection.rank, cursor, flush)
+            async for data in lane.iterate(_format_in_batches(lines, cursor, log_format)):
                 has_sent = True
                 yield data
         if has_sent:
@@ -236,14 +257,14 @@ async def stream_logs(
             cursor = start_cursors.get(next_generation) or LogStreamCursor(*next_generation)
             has_waited_for_late_output = False
         elif generation_is_over or not expects_more:
-            yield _format_job_event("end", job, plain)
+            yield log_format.format_job("end", job)
             return
         else:
             await asyncio.sleep(POLL_S)
             has_waited_for_late_output = bool(later_generations)
             if time.monotonic() - sent_at >= ALIVE_S:
                 sent_at = time.monotonic()
-                yield b"" if plain else KEEPALIVE_COMMENT.encode()
+                yield log_format.keepalive
 
 
 def _oldest_cursor(cursors: dict[tuple[int, int], LogStreamCursor]) -> LogStreamCursor | None:
@@ -321,17 +342,31 @@ def _list_later_generations(
     return [pair for pair in logs.generations() if pair > (cursor.attempt, cursor.generation)]
 
 
-def _read_new_output(
-    logs: LogStore,
-    only_rank: int | None,
-    cursor: LogStreamCursor,
-    flush: bool,
-    plain: PlainTextFormat | None,
+def _format_in_batches(
+    lines: Iterator[LogLine], cursor: LogStreamCursor, log_format: LogFormat
 ) -> Generator[bytes]:
-    """Yield the output that is stored now, merged by time, and move the cursor.
+    """Yield the lines in batches of about SEND_BYTES. A batch of skipped lines is b""."""
+    batch = []
+    batch_size = 0
+    for line in lines:
+        formatted = log_format.format_line(line, cursor) if line.text else ""
+        batch.append(formatted)
+        # Count skipped bytes too, so that we also yield now and then while we only skip.
+        batch_size += len(formatted) or len(line.chunk.data)
+        if batch_size >= SEND_BYTES:
+            yield "".join(batch).encode()
+            batch = []
+            batch_size = 0
+    if batch:
+        yield "".join(batch).encode()
 
-    It yields something, perhaps b"", whenever the cursor moves. ``flush``: include a last line
-    that is not finished.
+
+def _read_new_lines(
+    logs: LogStore, only_rank: int | None, cursor: LogStreamCursor, flush: bool
+) -> Iterator[LogLine]:
+    """Yield the lines that are stored now, merged by time, and move the cursor.
+
+    ``flush``: include a last line that is not finished.
     """
     ranks = logs.ranks(cursor.attempt, cursor.generation, only_rank)
     # The merge holds one block of each rank in memory, so the ranks share a budget.
@@ -341,25 +376,7 @@ def _read_new_output(
         _read_rank_lines(logs, rank, log_files, cursor, flush, block_bytes)
         for rank, log_files in ranks.items()
     ]
-    format_line = plain.line if plain else _format_log_event
-    batch = []
-    batch_size = 0
-    for at, rank, text, chunk, end in heapq.merge(*lines_of_ranks, key=itemgetter(0)):  # by time
-        # An event's id is the cursor after its line. Plain text needs no such id, which is
-        # expensive, so there the cursor moves only after each chunk.
-        if not plain:
-            cursor.positions[rank] = chunk.position(end)
-        formatted = format_line(rank, at, text, cursor) if text else ""
-        batch.append(formatted)
-        # An empty text is a skipped piece of a long progress bar. Count it as a whole block, so
-        # that we also yield now and then while we only skip.
-        batch_size += len(formatted) or block_bytes
-        if batch_size >= SEND_BYTES:
-            yield "".join(batch).encode()
-            batch = []
-            batch_size = 0
-    if batch:
-        yield "".join(batch).encode()
+    yield from heapq.merge(*lines_of_ranks, key=attrgetter("at"))
 
 
 def _read_rank_lines(
@@ -369,8 +386,8 @@ def _read_rank_lines(
     cursor: LogStreamCursor,
     flush: bool,
     block_bytes: int,
-) -> Iterator[tuple[int, int, str, LogChunk, int]]:
-    """Yield a rank's new lines as (time, rank, text, chunk, the line's end in the chunk).
+) -> Iterator[LogLine]:
+    """Yield a rank's new lines.
 
     ``log_files``: the files of the rank's log, which rotates. The cursor moves after each chunk.
     """
@@ -382,9 +399,9 @@ def _read_rank_lines(
             line_times = read_line_times(log_files, [chunk.start + end for end in line_ends])
             # Rotation has deleted the output between the cursor and this chunk.
             if chunk.skipped:
-                yield line_times[0], rank, SKIPPED_NOTE, chunk, 0
+                yield LogLine(line_times[0], rank, SKIPPED_NOTE, chunk, 0)
             for at, text, end in zip(line_times, texts, line_ends, strict=True):
-                yield at, rank, text, chunk, end
+                yield LogLine(at, rank, text, chunk, end)
             cursor.positions[rank] = chunk.position(line_ends[-1])
         if chunk.at_end:
             return

@@ -125,16 +125,16 @@ async def get_logs(
         use_cases.logs_of, job
     )
     wants_events = EVENT_STREAM_TYPE in accept
-    plain = None
+    log_format: log_stream.LogFormat = log_stream.EventFormat()
     if not wants_events:
         # ``marked`` adds a line at each restart, because a tail may span several generations.
-        plain = log_stream.PlainTextFormat(
+        log_format = log_stream.PlainTextFormat(
             timed=timestamps, prefixed=rank is None, marked=tail is not None
         )
     since = _parse_last_event_id(last_event_id)
     # Read the first chunk now, while an error can still set the response's status.
     source = await log_stream.prefetch_first_chunk(
-        log_stream.stream_logs(store, selection, job, reload_job, since, plain)
+        log_stream.stream_logs(store, selection, job, reload_job, since, log_format)
     )
     if wants_events:
         return streaming.sse_response(source)

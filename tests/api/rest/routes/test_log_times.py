@@ -105,9 +105,9 @@ def test_a_follower_gets_the_backlog_in_order_and_does_not_wait_for_silent_ranks
 
 def one_round(logs: Logs) -> Iterator[bytes]:
     """Read without a socket, whose buffers would let the server run ahead."""
-    return log_stream._read_new_output(
-        LogStore(str(logs.folder.parent)), None, log_stream.LogStreamCursor(1, 0), True, log_stream.PlainTextFormat(False, False, False)
-    )
+    cursor = log_stream.LogStreamCursor(1, 0)
+    lines = log_stream._read_new_lines(LogStore(str(logs.folder.parent)), None, cursor, True)
+    return log_stream._format_in_batches(lines, cursor, log_stream.PlainTextFormat(False, False, False))
 
 
 @pytest.mark.usefixtures("small_blocks")
