@@ -7,10 +7,10 @@ from typing import Generic, TypeVar
 
 from pydantic import BaseModel, Field
 
-from api.http.errors import validation_error
-from keepstep.schemas import FieldProblem
+from orchestrator.errors import BadCursorError
 
 PAGE_SIZE = 50  # of a list on a web page
+BAD_CURSOR = "must be `next_cursor` from a page of this list"
 Item = TypeVar("Item")
 
 
@@ -28,12 +28,10 @@ def paginate(
 ) -> tuple[Sequence[Item], str | None]:
     """Return a page of a list in memory, and the next cursor, which is an index.
 
-    Raises HttpError 422 for an invalid cursor.
+    Raises BadCursorError.
     """
     if cursor is not None and not (cursor.isascii() and cursor.isdigit() and len(cursor) < 10):
-        raise validation_error(
-            [FieldProblem(field="cursor", message="must be `next_cursor` from a page of this list")]
-        )
+        raise BadCursorError(BAD_CURSOR)
     start = int(cursor or 0)
     end = start + limit
     next_cursor = str(end) if end < len(items) else None

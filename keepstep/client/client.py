@@ -628,14 +628,7 @@ class Client(NodeClient, AccountClient, ReceiverClient):
         # The file's name needs the step as a number.
         if step == "latest":
             step = self._server.get(_job_path(job, "checkpoints", step))["step"]
-        name = f"{job.replace('/', '_')}-step-{step}.tar"
-        return self._download(_job_path(job, "checkpoints", str(step), "download"), name, target)
-
-    def _download(self, path: str, default_name: str, target: Path | str | None) -> Path:
-        """Download the URL ``path`` into a file that appears only when it is complete.
-
-        ``target`` is a file or a folder. For a folder or None, the file gets ``default_name``.
-        """
+        default_name = f"{job.replace('/', '_')}-step-{step}.tar"
         file = Path(target or default_name)
         if target and file.is_dir():
             file /= default_name
@@ -645,7 +638,7 @@ class Client(NodeClient, AccountClient, ReceiverClient):
         partial_file.unlink(missing_ok=True)
         try:
             with partial_file.open("xb") as into:
-                self._server.download(path, into)
+                self.read_checkpoint(job, step, into)
             os.replace(partial_file, file)
         finally:
             partial_file.unlink(missing_ok=True)

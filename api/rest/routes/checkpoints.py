@@ -12,6 +12,7 @@ from api.http.errors import error_responses
 from api.http.pagination import Page
 from api.http.streaming import GuardedStreamResponse
 from api.rest.dependencies import CursorParam, InjectedUseCases, JobRefParam, LimitParam
+from api.rest.downloads import TAR, download_response
 from api.rest.openapi import BINARY_CONTENT
 from api.rest.serializers.jobs import serialize_checkpoint
 from keepstep import schemas
@@ -94,7 +95,7 @@ def act_on_checkpoint(
     responses={
         200: {
             "description": "A tar file with the manifest and the safetensors files",
-            "content": {"application/x-tar": BINARY_CONTENT},
+            "content": {TAR: BINARY_CONTENT},
         },
         **error_responses(409),
     },
@@ -112,10 +113,4 @@ async def download_checkpoint(
         )
     )
     name = f"{record.job_id}-step-{record.step}.tar"
-    headers = {
-        "Content-Length": str(archive.size),
-        "Content-Disposition": f'attachment; filename="{name}"',
-    }
-    return GuardedStreamResponse(
-        threads.DOWNLOADS.iterate(archive.chunks), media_type="application/x-tar", headers=headers
-    )
+    return download_response(name, archive.size, archive.chunks, TAR)

@@ -4,18 +4,19 @@ from __future__ import annotations
 
 import re
 from typing import Annotated
-from urllib.parse import quote
 
 import xxhash
 from fastapi import APIRouter, Header, Query, Request, Response
 
 from api.http import threads
-from api.http.errors import error_responses, problem_response, validation_error
-from api.http.pagination import Page
+from api.http.errors import error_responses, problem_response
+from api.http.pagination import BAD_CURSOR, Page
 from api.http.streaming import GuardedStreamResponse
 from api.rest.dependencies import InjectedUseCases, JobRefParam
+from api.rest.downloads import BINARY, TAR, download_response
 from api.rest.openapi import BINARY_CONTENT
 from keepstep import schemas
+from orchestrator.errors import BadCursorError
 from orchestrator.storage.files import JobFileEntry, JobFileReader
 
 router = APIRouter(
@@ -48,9 +49,7 @@ FileCursorParam = Annotated[
         description="`next_cursor` from the previous page, at most 40000 characters.",
     ),
 ]
-BINARY = "application/octet-stream"
-TAR = "application/x-tar"
-RANGE = re.compile(r"bytes=(\d{1,18})?-(\d{1,18})?")
+RANGE = re.compile(r"bytes=(\d{1,18})-(\d{1,18})?")
 STORAGE = threads.Lane("files")
 
 
@@ -105,13 +104,7 @@ def _decode_cursor(cursor: str | None) -> str:
     try:
         return bytes.fromhex(cursor or "").decode()
     except ValueError:
-        raise validation_error(
-            [
-                schemas.FieldProblem(
-                    field="cursor", message="must be `next_cursor` from a page of this list"
-                )
-            ]
-        ) from None
+        raise BadCursorError(BAD_CURSOR) from None
 
 
 @router.get(
@@ -135,7 +128,8 @@ async def download_file(
     wanted: Annotated[
         str,
         Header(
-            alias="Range", description="One range, such as `bytes=1000-`, to continue a download."
+            alias="Range",
+            description="One range with a start, such as `bytes=1000-`, to continue a download.",
         ),
     ] = "",
     if_range: Annotated[
@@ -162,11 +156,7 @@ async def download_file(
         archive = await STORAGE.run_with_timeout(
             source.pack_folder, path, entries, use_cases.clock.now()
         )
-        headers = {
-            "Content-Length": str(archive.size),
-            "Content-Disposition": _content_disposition(f"{name}.tar"),
-        }
-        return GuardedStreamResponse(threads.DOWNLOADS.iterate(archive.chunks), 200, headers, TAR)
+        return download_response(f"{name}.tar", archive.size, archive.chunks, TAR)
     # Check the file first, because a streamed response can no longer change its status.
     await STORAGE.run_with_timeout(source.check, file)
     return _build_file_response(source, file, name, range_header=wanted, if_range=if_range)
@@ -176,7 +166,7 @@ def _build_file_response(
     source: JobFileReader, file: JobFileEntry, name: str, range_header: str, if_range: str
 ) -> Response:
     """Return the download of one file, or of the byte range that the headers ask for."""
-    headers = {"Accept-Ranges": "bytes", "Content-Disposition": _content_disposition(name)}
+    headers = {"Accept-Ranges": "bytes"}
     if file.xxh3:
         headers["ETag"] = f'"{file.xxh3}"'
     # If the client has the start of another version of the file, it gets all of this one.
@@ -188,42 +178,27 @@ def _build_file_response(
         return problem_response(
             416, "range_not_satisfiable", detail, headers={"Content-Range": f"bytes */{file.bytes}"}
         )
-    headers["Content-Length"] = str(end - start)
+    # The checksum covers the whole file, so a range cannot be verified.
+    chunks = source.read(file, start, end, verify=not byte_range)
+    response = download_response(name, end - start, chunks, BINARY)
+    response.headers.update(headers)
     if byte_range:
-        headers["Content-Range"] = f"bytes {start}-{end - 1}/{file.bytes}"
-    return GuardedStreamResponse(
-        # The checksum covers the whole file, so a range cannot be verified.
-        threads.DOWNLOADS.iterate(source.read(file, start, end, verify=not byte_range)),
-        206 if byte_range else 200,
-        headers,
-        BINARY,
-    )
-
-
-def _content_disposition(name: str) -> str:
-    """Return a Content-Disposition (RFC 6266).
-
-    Browsers read the exact name. curl reads only the one in plain ASCII.
-    """
-    plain = re.sub(r"[^\w .,=+@()-]", "_", name, flags=re.ASCII)
-    return f"attachment; filename=\"{plain}\"; filename*=UTF-8''{quote(name, safe='')}"
+        response.status_code = 206
+        response.headers["Content-Range"] = f"bytes {start}-{end - 1}/{file.bytes}"
+    return response
 
 
 def _parse_range(header: str, size: int) -> tuple[int, int] | None:
     """Return the start and the exclusive end of a Range header, for a file of ``size`` bytes.
 
-    None: send everything, as HTTP allows for ranges that a server does not support.
+    None: send everything, as HTTP allows for ranges that are invalid or not supported.
     """
     match = RANGE.fullmatch(header)
     if not match:
         return None
     first, last = match.groups()
-    if first is None and last is None:
-        return None
-    if first is None:  # "bytes=-N" means the last N bytes
-        return max(0, size - int(last)), size
     if last is None:
         return int(first), size
-    if int(last) < int(first):  # not a valid range
+    if int(last) < int(first):
         return None
     return int(first), min(size, int(last) + 1)

@@ -75,7 +75,7 @@ def test_a_file_has_a_name_that_curl_reads(server: Running, name: str, plain: st
     [
         ({"Range": "bytes=7-"}, 206, b"789"),
         ({"Range": "bytes=2-3"}, 206, b"23"),
-        ({"Range": "bytes=-2"}, 206, b"89"),
+        ({"Range": "bytes=-2"}, 200, b"0123456789"),
         ({"Range": "bytes=7-", "If-Range": '"other"'}, 200, b"0123456789"),
         ({"Range": "bytes=5-2"}, 200, b"0123456789"),
         ({"Range": "bytes=10-"}, 416, b"range_not_satisfiable"),
