@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from copy import copy
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from typing import Self
 
 from orchestrator.accounts.model.permissions import (
@@ -33,13 +33,6 @@ class Principal:
     permission: Permission = field(default=Permission.VIEW, compare=False)
     token: TokenRecord | None = field(default=None, compare=False)
     facts: dict[str, str] | None = field(default=None, compare=False)
-
-    def named(self, actor: str | None) -> Principal:
-        """Return the principal under the name ``actor``, which a request gives for the histories.
-
-        Only the first admin may choose a name, because several people may share that token.
-        """
-        return replace(self, actor=actor) if actor and self.user == FIRST_ADMIN else self
 
     @property
     def who(self) -> str:

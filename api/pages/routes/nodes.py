@@ -136,14 +136,12 @@ def _read_node(use_cases: UseCases, ref: str) -> schemas.Node:
 
 
 def _read_service_and_reason(use_cases: UseCases, form: CheckedForm) -> tuple[NodeService, str]:
-    """Return the node service, acting in the name that the form gives, and the form's reason.
+    """Return the node service and the form's reason.
 
-    Raises RefusedError if the fields break the limits of the REST API.
+    Raises RefusedError if the reason breaks the limits of the REST API.
     """
     try:
-        node_request = validate_form(
-            NodeRequest, {"reason": form.get("reason", ""), "actor": form.get("actor", "").strip()}
-        )
+        node_request = validate_form(NodeRequest, {"reason": form.get("reason", "")})
     except InvalidSpecError as error:
         first = error.problems[0]
         raise RefusedError("invalid_input", first.message, first.field) from error

@@ -1,17 +1,14 @@
-"""Health checks and the server's version."""
+"""Health checks."""
 
 from __future__ import annotations
-
-from importlib.metadata import version as installed
 
 from fastapi import APIRouter
 from fastapi.responses import JSONResponse
 from pydantic import BaseModel, Field
 
-from api.http.errors import RETRY_AFTER_S, error_responses
+from api.http.errors import RETRY_AFTER_S
 from api.rest.dependencies import ServerStatus
 from orchestrator.errors import Unavailable
-from workers.contract.messages import SCHEMA
 
 router = APIRouter(tags=["health"])
 MAX_PASS_AGE_S = 30.0
@@ -36,12 +33,6 @@ class Ready(BaseModel):
             "The server still accepts requests and new jobs, so this alone does not cause a 503."
         )
     )
-
-
-class Version(BaseModel):
-    version: str
-    api: str = "v1"
-    schema_version: int = Field(description="Version of the messages between server and nodes.")
 
 
 @router.get("/healthz", summary="Check whether the server responds")
@@ -88,8 +79,3 @@ def _find_problem(status: ServerStatus) -> str | None:
     if pass_age_s > MAX_PASS_AGE_S:
         return f"the reconciler has not finished a pass for {pass_age_s:.0f} s"
     return None
-
-
-@router.get("/version", summary="Get the server's version", responses=error_responses())
-async def get_version() -> Version:
-    return Version(version=installed("keepstep"), schema_version=SCHEMA)

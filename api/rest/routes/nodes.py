@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Annotated, Any
 
 from fastapi import APIRouter, Path, Response
-from pydantic import ConfigDict, Field, field_validator
+from pydantic import ConfigDict, Field
 
 from api.http.body import RequestBody
 from api.http.errors import error_responses
@@ -13,9 +13,8 @@ from api.http.pagination import Page, paginate
 from api.rest.dependencies import CursorParam, InjectedUseCases, LimitParam
 from api.rest.serializers.nodes import serialize_cluster, serialize_node, serialize_nodes
 from keepstep import schemas
-from orchestrator.jobs.spec.value_types import Visible, make_spec_error
+from orchestrator.jobs.spec.value_types import Visible
 from orchestrator.nodes.model.node import DesiredNodeState
-from orchestrator.nodes.model.records import KEEPSTEP
 from orchestrator.nodes.service.nodes import NodeService
 from orchestrator.use_cases import UseCases
 
@@ -29,31 +28,17 @@ ACCEPTED: dict[int | str, dict[str, Any]] = {
 
 
 class NodeRequest(RequestBody):
-    """Who asks, and why. Both go into the history."""
+    """Why you ask. It goes into the history."""
 
     model_config = ConfigDict(str_strip_whitespace=True)
     reason: Annotated[str, Field(min_length=1, max_length=500), Visible] = Field(
         description="A reason of 1 to 500 characters."
     )
-    actor: Annotated[str, Field(min_length=1, max_length=100), Visible] | None = Field(
-        None,
-        description=(
-            "Only with the server's own token: your name, 1 to 100 characters. "
-            "Default: your network address."
-        ),
-    )
-
-    @field_validator("actor")
-    @classmethod
-    def _refuse_reserved_name(cls, actor: str | None) -> str | None:
-        if actor is not None and actor.lower() == KEEPSTEP:
-            raise make_spec_error(f"{KEEPSTEP} stands for automatic actions; use your own name")
-        return actor
 
     def node_service_for(self, use_cases: UseCases) -> NodeService:
-        """Put ``reason`` into the audit log, and return the node service acting as ``actor``."""
+        """Put ``reason`` into the audit log, and return the node service."""
         use_cases.principal.audit(reason=self.reason)
-        return use_cases.nodes.acting_for(use_cases.principal.named(self.actor))
+        return use_cases.nodes
 
 
 class DrainRequest(NodeRequest):

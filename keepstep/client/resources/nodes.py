@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-import getpass
-import os
-import socket
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, cast
 from urllib.parse import quote
@@ -21,7 +18,7 @@ class NodeClient(BaseClient):
 
     ``node`` is a name or an id.
 
-    ``reason`` goes into the node's history, with your user and host name.
+    ``reason`` goes into the node's history, with your user name.
     """
 
     def nodes(self) -> Sequence[Node]:
@@ -61,11 +58,7 @@ class NodeClient(BaseClient):
 
     def _post_node_action(self, node: str, verb: str, reason: str, **fields: Any) -> Node:
         return cast(
-            "Node",
-            self._server.post(
-                f"{_node_path(node)}/{verb}",
-                {"reason": reason, "actor": _user_and_host(), **fields},
-            ),
+            "Node", self._server.post(f"{_node_path(node)}/{verb}", {"reason": reason, **fields})
         )
 
     def cluster(self) -> Cluster:
@@ -78,20 +71,7 @@ class NodeClient(BaseClient):
 
     def reset_breaker(self, reason: str) -> Cluster:
         """Let KeepStep cordon nodes again after its circuit breaker has tripped."""
-        return cast(
-            "Cluster",
-            self._server.post(
-                "/cluster/reset-breaker", {"reason": reason, "actor": _user_and_host()}
-            ),
-        )
-
-
-def _user_and_host() -> str:
-    try:
-        user = getpass.getuser()
-    except (ImportError, KeyError, OSError):  # a container's user may have no name
-        user = str(os.getuid()) if hasattr(os, "getuid") else "unknown"
-    return f"{user}@{socket.gethostname().partition('.')[0]}"
+        return cast("Cluster", self._server.post("/cluster/reset-breaker", {"reason": reason}))
 
 
 def _node_path(node: str) -> str:
