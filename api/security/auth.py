@@ -70,6 +70,13 @@ RECHECK_S = 5.0
 REFUSING_ERRORS = (Unavailable, ForbiddenError, errors.HttpError)
 
 
+class _NotIdentifiedError(Exception):
+    """The sender is unknown, and gets ``response``."""
+
+    def __init__(self, response: Response) -> None:
+        self.response = response
+
+
 def get_principal(scope: Scope) -> Principal:
     """Return who sent the request.
 
@@ -114,11 +121,11 @@ class AuthMiddleware:
 
     async def _answer_machine(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Pass a request of `keepstep join` to the application, if its join token is valid."""
-        issuer_or_refusal = await _identify_issuer(Request(scope))
-        if isinstance(issuer_or_refusal, Response):
-            await issuer_or_refusal(scope, receive, send)
+        try:
+            scope[ISSUER] = await _identify_issuer(Request(scope))
+        except _NotIdentifiedError as error:
+            await error.response(scope, receive, send)
             return
-        scope[ISSUER] = issuer_or_refusal
         await self._app(scope, receive, send)
 
     async def _answer(
@@ -131,23 +138,23 @@ class AuthMiddleware:
         request = Request(scope)
         rule = permissions.find_access_rule(scope["method"], scope["path"])
         try:
-            principal_or_refusal = await _identify(request)
-            if isinstance(principal_or_refusal, Principal):
-                # Use cases check ``permission`` for each job that they touch, and add ``facts`` for
-                # the audit log.
-                principal = replace(principal_or_refusal, permission=rule.permission, facts={})
-                scope[PRINCIPAL] = principal
-                until_answered.enter_context(self._count_open_request(request, principal))
-                if rule.action:
-                    send = await _audit_request(request, principal, rule, send)
-                # A path without a rule needs an admin. For anyone else, it does not exist.
-                if not rule.is_listed and not principal.may(rule.permission):
-                    raise errors.HttpError(404, "no_such_route", "Not Found")
-                principal.require()  # raises ForbiddenError if the user lacks the permission
+            # Use cases check ``permission`` for each job that they touch, and add ``facts`` for the
+            # audit log.
+            principal = replace(await _identify(request), permission=rule.permission, facts={})
+            scope[PRINCIPAL] = principal
+            until_answered.enter_context(self._count_open_request(request, principal))
+            if rule.action:
+                send = await _audit_request(request, principal, rule, send)
+            # A path without a rule needs an admin. For anyone else, it does not exist.
+            if not rule.is_listed and not principal.may(rule.permission):
+                raise errors.HttpError(404, "no_such_route", "Not Found")
+            principal.require()  # raises ForbiddenError if the user lacks the permission
+        except _NotIdentifiedError as error:
+            await error.response(scope, receive, send)
+            return
         except REFUSING_ERRORS as error:
-            principal_or_refusal = await _build_refusal(request, error)
-        if isinstance(principal_or_refusal, Response):
-            await principal_or_refusal(scope, receive, send)
+            refusal = await _build_refusal(request, error)
+            await refusal(scope, receive, send)
             return
         # The request is allowed, so its body may now be read. The user may lose their rights while
         # a long response or a slow body is under way, so both are watched.
@@ -182,8 +189,8 @@ async def _build_refusal(request: Request, error: Exception) -> Response:
     return response
 
 
-async def _identify(request: Request) -> Principal | Response:
-    """Return who sends the request, or the answer that refuses it. Raises Unavailable.
+async def _identify(request: Request) -> Principal:
+    """Return who sends the request. Raises _NotIdentifiedError, Unavailable.
 
     The sender shows a bearer token or a session cookie. A browser without a session is sent to the
     login form. Anyone else, and a wrong token, gets 401.
@@ -199,12 +206,14 @@ async def _identify(request: Request) -> Principal | Response:
         if request.method in READ_METHODS or sessions.is_same_origin(request.headers):
             return principal
         detail = "a session permits changes only from KeepStep's own pages; send the token instead"
-        return errors.problem_response(403, "cross_origin", detail, headers=CLOSE_HEADERS)
+        raise _NotIdentifiedError(
+            errors.problem_response(403, "cross_origin", detail, headers=CLOSE_HEADERS)
+        )
     elif wants_page(request) and (request.method in READ_METHODS or "origin" in request.headers):
         # It is a browser without a session. Browsers send Origin with every form.
         if verifier.sessions.cookie in request.cookies:  # a forged cookie is a guess too
             await verifier.refuse(request, "")
-        return _redirect_to_login(request)
+        raise _NotIdentifiedError(_redirect_to_login(request))
     await verifier.refuse(request, "the token is unknown, revoked or expired" if scheme else "")
     problem = "that token is unknown, revoked or expired" if scheme else "the request has no token"
     remedy = "run `keepstep user login`, or send `Authorization: Bearer <token>`"
@@ -212,13 +221,16 @@ async def _identify(request: Request) -> Principal | Response:
         f"{problem}: {remedy}. Get one from an admin, or from the file `token` of the server's "
         "state folder"
     )
-    return errors.problem_response(
-        401, "not_authenticated", detail, headers={"WWW-Authenticate": "Bearer"}
-    )
+    raise _NotIdentifiedError(_ask_for_token(detail))
 
 
-async def _identify_issuer(request: Request) -> Principal | Response:
-    """Return the admin behind the request's join token, or the answer that refuses it."""
+def _ask_for_token(detail: str) -> Response:
+    headers = {"WWW-Authenticate": "Bearer"}
+    return errors.problem_response(401, "not_authenticated", detail, headers=headers)
+
+
+async def _identify_issuer(request: Request) -> Principal:
+    """Return the admin behind the request's join token. Raises _NotIdentifiedError."""
     try:
         gate = get_join_gate(request)
         gate.require_open(request.scope["scheme"])
@@ -227,15 +239,10 @@ async def _identify_issuer(request: Request) -> Principal | Response:
         )
     except JoinTokenError as error:
         await credentials.get_verifier(request).refuse(request, str(error))
-        return errors.problem_response(
-            401,
-            "not_authenticated",
-            f"{error}; {GET_A_NEW_LINE}",
-            headers={"WWW-Authenticate": "Bearer"},
-        )
+        raise _NotIdentifiedError(_ask_for_token(f"{error}; {GET_A_NEW_LINE}")) from error
     except (RefusedError, Unavailable) as error:
         # The application's error handlers do not cover middleware. This one handles both errors.
-        return cast(Response, await errors.HANDLERS[RefusedError](request, error))
+        raise _NotIdentifiedError(await errors.HANDLERS[RefusedError](request, error)) from error
 
 
 async def _find_session_user(request: Request) -> Principal | None:
@@ -324,12 +331,14 @@ def _recheck_after_body(request: Request, principal: Principal, receive: Receive
 
     async def receive_and_check() -> Message:
         message = await receive()
-        is_last = message["type"] == "http.request" and not message.get("more_body")
-        if is_last and await _identify(request) != principal:
-            raise ForbiddenError(
-                "your rights changed or ended during this request; send it again, or ask an admin"
-            )
-        return message
+        if message["type"] != "http.request" or message.get("more_body"):
+            return message
+        with suppress(_NotIdentifiedError):
+            if await _identify(request) == principal:
+                return message
+        raise ForbiddenError(
+            "your rights changed or ended during this request; send it again, or ask an admin"
+        )
 
     return receive if request.method in READ_METHODS else receive_and_check
 
