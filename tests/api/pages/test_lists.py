@@ -116,9 +116,9 @@ def test_each_action_needs_a_reason_and_is_recorded(server: Running, visitor: Vi
     }
     for action in events:
         assert "1 to 500 characters" in text(visitor.submit(f"/nodes/node0/{action}", reason=" "), 422)
-        done = visitor.submit(f"/nodes/node0/{action}", reason=f"time to {action}", actor="ann")
+        done = visitor.submit(f"/nodes/node0/{action}", reason=f"time to {action}")
         assert f"time to {action}" in text(visitor.get(done.headers["location"]))
-    assert [event.reason for event in server.control.services.nodes.history("node0", 99) if event.actor == "ann"] == [*events.values()]
+    assert [event.reason for event in server.control.services.nodes.history("node0", 99) if event.actor == "127.0.0.1"] == [*events.values()]
 
 
 def test_a_sick_node_is_uncordoned_only_by_force(server: Running, visitor: Visitor, cluster: SimCluster) -> None:
@@ -143,8 +143,8 @@ def test_hostile_text_stays_text(server: Running, visitor: Visitor, cluster: Sim
     sicken(server, [*cluster.nodes(), evil], evil.name, **dict.fromkeys(("type", "reason", "message", "remedy", "evidence"), HOSTILE))
     answers = [visitor.get(path, params={"q": q, "label": q}) for path in ("/jobs", "/nodes") for q in ("", HOSTILE)]
     answers += [visitor.get(path) for path in ("/nodes/evil", "/nodes/evil/clear", link(answers[2], "Act"))]
-    answers.append(visitor.submit("/nodes/evil/uncordon", reason=HOSTILE, actor=HOSTILE))
-    answers.append(visitor.get(visitor.submit("/nodes/node0/cordon", reason=HOSTILE, actor=HOSTILE).headers["location"]))
+    answers.append(visitor.submit("/nodes/evil/uncordon", reason=HOSTILE))
+    answers.append(visitor.get(visitor.submit("/nodes/node0/cordon", reason=HOSTILE).headers["location"]))
     for answer in answers:
         assert ("<img" in answer.text, HOSTILE in html.unescape(answer.text)) == (False, True), answer.url
 

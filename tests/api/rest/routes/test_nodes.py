@@ -56,11 +56,11 @@ def test_a_job_waits_for_a_cordon_and_says_so(server: Running) -> None:
     assert metrics["keepstep_longest_wait_seconds", ()] > 0
     assert server.http.post("/api/v1/nodes/node0/uncordon", json={"reason": "done"}).status_code == 200
     server.control.reconciler.once()
-    drain = server.http.post("/api/v1/nodes/node0/drain", json={"reason": "old disk", "actor": "ann"})
+    drain = server.http.post("/api/v1/nodes/node0/drain", json={"reason": "old disk"})
     assert (drain.status_code, drain.json()["status"], drain.json()["jobs"]) == (202, "draining", [job])
-    first, *others = [(event["reason"], event["message"], event["actor"]) for event in client.node("node0")["history"]]
-    assert (first[:2], "@" in first[2]) == (("NodeCordoned", "new fan"), True)
-    assert others == [("NodeUncordoned", "done", "127.0.0.1"), ("NodeDraining", "old disk", "ann")]
+    history = [(event["reason"], event["message"]) for event in client.node("node0")["history"]]
+    assert history == [("NodeCordoned", "new fan"), ("NodeUncordoned", "done"), ("NodeDraining", "old disk")]
+    assert {event["actor"] for event in client.node("node0")["history"]} == {"127.0.0.1"}
 
 
 @pytest.mark.slow
