@@ -59,7 +59,7 @@ from orchestrator.maintenance import end_cluster_at_other_host, upgrade_database
 from orchestrator.nodes.service.node_pass import NodePass
 from orchestrator.nodes.service.nodes import NodeService
 from orchestrator.notifications.service.dispatcher import NotificationDispatcher
-from orchestrator.notifications.service.receivers import ReceiverService
+from orchestrator.notifications.service.targets import TargetService
 from orchestrator.saved_options import load_storage, save_storage
 from orchestrator.scheduling.model.workloads import SchedulerConfig
 from orchestrator.scheduling.service import JobPlanner
@@ -207,7 +207,7 @@ def assemble_control_plane(
         ownership=OwnershipService(store.projects),
         users=UserService(store.accounts, clock),
         projects=projects,
-        receivers=ReceiverService(store.outbox, FernetVault(keys), clock, webhook_url),
+        targets=TargetService(store.outbox, FernetVault(keys), clock, webhook_url),
     )
     return ControlPlane(services, reconciler, lease, store, clock)
 
@@ -267,9 +267,9 @@ def run_control_plane(
         # Only now, so that a mistyped address is not recorded as the jobs' cluster.
         lease = take_lease(engine, name_of_cluster, lambda: os.kill(os.getpid(), signal.SIGTERM))
         control = _assemble_for_ray(settings, store, lease, cluster, clock, wake)
-        control.services.receivers.save_setting()
+        control.services.targets.save_setting()
         stack.enter_context(run_control_loops(control, settings.keep_days))
-        dispatcher = NotificationDispatcher(store.outbox, control.services.receivers, clock)
+        dispatcher = NotificationDispatcher(store.outbox, control.services.targets, clock)
         stack.enter_context(dispatcher.sending())
         yield control
     if lease.is_lost:

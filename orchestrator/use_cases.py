@@ -27,7 +27,7 @@ from orchestrator.jobs.service.submission import SubmissionService
 from orchestrator.jobs.service.validation import SpecValidator
 from orchestrator.jobs.store.queries import JobQueries
 from orchestrator.nodes.service.nodes import NodeService
-from orchestrator.notifications.service.receivers import ReceiverService
+from orchestrator.notifications.service.targets import TargetService
 from orchestrator.scheduling.service import JobPlanner
 from orchestrator.storage.bundles import BundleStore
 from orchestrator.storage.files import JobFileReader
@@ -63,7 +63,7 @@ class UseCases(ScopedService):
     audit: Callable[
         [Mapping[str, str], float | None, int, str | None], tuple[list[AuditRecord], str | None]
     ]
-    receivers: ReceiverService
+    targets: TargetService
 
     @property
     def queries(self) -> JobQueries:

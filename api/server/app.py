@@ -33,7 +33,7 @@ from api.rest.routes import (
     metrics,
     nodes,
     projects,
-    receivers,
+    targets,
     users,
 )
 from api.security.auth import AuthMiddleware
@@ -55,7 +55,7 @@ ROUTERS = (
     join.router,
     bundles.router,
     projects.router,
-    receivers.router,
+    targets.router,
     users.router,
     audit.router,
     login_links.router,

@@ -31,9 +31,9 @@ from keepstep.cli.commands import (
     metrics,
     nodes,
     projects,
-    receivers,
     run,
     study,
+    targets,
     top,
     watch,
 )
@@ -235,7 +235,7 @@ for command in JOB_COMMANDS:
     job.command()(command)
 job.command("set")(jobs.set_job)
 nodes.node.command()(top.top)
-projects.project.add_typer(receivers.target, name="target")
+projects.project.add_typer(targets.target, name="target")
 app.add_typer(job, name="job")
 app.add_typer(nodes.node, name="node")
 app.add_typer(accounts.user, name="user")

@@ -24,7 +24,7 @@ from keepstep.client.ranking import RankedJob, read_score, sort_by_score
 from keepstep.client.resources.accounts import AccountClient
 from keepstep.client.resources.base import PAGE
 from keepstep.client.resources.nodes import NodeClient
-from keepstep.client.resources.receivers import ReceiverClient
+from keepstep.client.resources.targets import TargetClient
 from keepstep.client.transport import StreamEvent
 
 if TYPE_CHECKING:
@@ -54,7 +54,7 @@ RECONNECT_S = 1.0
 CheckpointStep = int | Literal["latest"]  # "latest" is the newest intact checkpoint
 
 
-class Client(NodeClient, AccountClient, ReceiverClient):
+class Client(NodeClient, AccountClient, TargetClient):
     """Talks to a KeepStep server.
 
     ``Client()`` takes the server that KEEPSTEP_SERVER and KEEPSTEP_TOKEN name, else the one that

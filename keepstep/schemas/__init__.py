@@ -74,7 +74,7 @@ from keepstep.schemas.nodes import (
     Usage,
 )
 from keepstep.schemas.problems import FieldProblem, Problem
-from keepstep.schemas.receivers import NewTarget, Target, TargetTest
+from keepstep.schemas.targets import NewTarget, Target, TargetTest
 
 __all__ = [
     "AffectedJobs",

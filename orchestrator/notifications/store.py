@@ -25,14 +25,14 @@ from orchestrator.database.tables import (
 )
 from orchestrator.errors import RefusedError
 from orchestrator.notifications.rules.messages import AFFECTED_S, Notification
-from orchestrator.notifications.rules.receivers import (
+from orchestrator.notifications.rules.targets import (
     MAX_TARGETS,
     SETTING,
-    NotificationReceiver,
+    NotificationTarget,
 )
 
 MAX_MERGED = 1000  # notifications in one message
-_TARGET = TypeAdapter(NotificationReceiver)
+_TARGET = TypeAdapter(NotificationTarget)
 
 
 def add_notifications(connection: Connection, notifications: Sequence[Notification]) -> None:
@@ -47,12 +47,12 @@ def add_notifications(connection: Connection, notifications: Sequence[Notificati
         projects_by_node = _find_projects_by_node(connection, notifications[0].at - AFFECTED_S)
     # The lock keeps a target from being deleted before its rows are inserted.
     locked = select(TARGETS).with_for_update(read=True, key_share=True)
-    receivers = _read_receivers(connection, locked)
+    targets = _read_targets(connection, locked)
     rows = [
-        encode_row(OUTBOX, notification) | {"target_id": receiver.id}
+        encode_row(OUTBOX, notification) | {"target_id": target.id}
         for notification in notifications
-        for receiver in receivers
-        if receiver.wants(notification, projects_by_node.get(notification.node, ()))
+        for target in targets
+        if target.wants(notification, projects_by_node.get(notification.node, ()))
     ]
     if rows:
         connection.execute(insert(OUTBOX), rows)
@@ -98,9 +98,9 @@ class SqlOutbox:
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
 
-    def receivers(self) -> list[NotificationReceiver]:
+    def targets(self) -> list[NotificationTarget]:
         with read_transaction(self._engine) as connection:
-            return _read_receivers(connection, select(TARGETS).order_by(TARGETS.c.name))
+            return _read_targets(connection, select(TARGETS).order_by(TARGETS.c.name))
 
     def waiting(self) -> dict[int | None, int]:
         """Return by target id how many notifications wait, if any do."""
@@ -108,21 +108,21 @@ class SqlOutbox:
         with read_transaction(self._engine) as connection:
             return dict(connection.execute(query).tuples().all())
 
-    def add_target(self, receiver: NotificationReceiver) -> None:
+    def add_target(self, target: NotificationTarget) -> None:
         """Save a new target. Raises RefusedError."""
         with write_transaction(self._engine) as connection:
             # Lock the project, so that it is not removed meanwhile. Otherwise a later project of
             # that name would inherit the target. "*" and the default project need no row.
             lock_project = (
-                select(PROJECTS.c.name).where(PROJECTS.c.name == receiver.project).with_for_update()
+                select(PROJECTS.c.name).where(PROJECTS.c.name == target.project).with_for_update()
             )
             if (
-                receiver.project not in (ALL_PROJECTS, DEFAULT_PROJECT)
+                target.project not in (ALL_PROJECTS, DEFAULT_PROJECT)
                 and connection.execute(lock_project).first() is None
             ):
                 raise RefusedError(
                     "project_not_found",
-                    f"project {receiver.project} does not exist; see `keepstep project list`",
+                    f"project {target.project} does not exist; see `keepstep project list`",
                     "project",
                 )
             # The target that stands for the server's webhook setting does not count.
@@ -132,10 +132,10 @@ class SqlOutbox:
                     "too_many_targets",
                     f"there are {MAX_TARGETS} targets, which is the limit; remove one first",
                 )
-            if not insert_new(connection, TARGETS, [encode_row(TARGETS, receiver)], ("name",)):
+            if not insert_new(connection, TARGETS, [encode_row(TARGETS, target)], ("name",)):
                 raise RefusedError(
                     "target_exists",
-                    f"there is a target {receiver.name} already; "
+                    f"there is a target {target.name} already; "
                     "choose another name, or remove it first",
                 )
 
@@ -146,38 +146,38 @@ class SqlOutbox:
                 delete(TARGETS).where(TARGETS.c.name == escape_for_text_column(name))
             )
 
-    def save_setting_target(self, receiver: NotificationReceiver | None) -> None:
+    def save_setting_target(self, target: NotificationTarget | None) -> None:
         """Save the target that stands for the server's setting ``webhook_url``; None removes it."""
         with write_transaction(self._engine) as connection:
-            if receiver is None:
+            if target is None:
                 connection.execute(delete(TARGETS).where(TARGETS.c.name == SETTING))
             # If the target exists, update only these two columns, so that it keeps its id and
             # health.
-            elif not insert_new(connection, TARGETS, [encode_row(TARGETS, receiver)], ("name",)):
+            elif not insert_new(connection, TARGETS, [encode_row(TARGETS, target)], ("name",)):
                 connection.execute(
                     update(TARGETS).where(TARGETS.c.name == SETTING),
-                    encode_row(TARGETS, receiver, ("service", "events")),
+                    encode_row(TARGETS, target, ("service", "events")),
                 )
 
-    def pending(self, receiver: NotificationReceiver) -> list[Notification]:
+    def pending(self, target: NotificationTarget) -> list[Notification]:
         """Return the oldest notifications that wait for a target, as many as fit into a message."""
         columns = (column for column in OUTBOX.columns if column is not OUTBOX.c.target_id)
-        query = select(*columns).where(OUTBOX.c.target_id == receiver.id)
+        query = select(*columns).where(OUTBOX.c.target_id == target.id)
         with read_transaction(self._engine) as connection:
             rows = connection.execute(query.order_by(OUTBOX.c.id).limit(MAX_MERGED)).mappings()
             return [Notification(**row) for row in rows]
 
-    def save_try(self, receiver: NotificationReceiver, finished: Sequence[Notification]) -> None:
+    def save_try(self, target: NotificationTarget, finished: Sequence[Notification]) -> None:
         """Save a target's health, and remove the notifications that need no further try."""
         with write_transaction(self._engine) as connection:
             connection.execute(
-                update(TARGETS).where(TARGETS.c.id == receiver.id),
-                encode_row(TARGETS, receiver, ("health",)),
+                update(TARGETS).where(TARGETS.c.id == target.id),
+                encode_row(TARGETS, target, ("health",)),
             )
             connection.execute(delete(OUTBOX).where(OUTBOX.c.id.in_([one.id for one in finished])))
 
 
-def _read_receivers(connection: Connection, query: Any) -> list[NotificationReceiver]:
+def _read_targets(connection: Connection, query: Any) -> list[NotificationTarget]:
     return [
         _TARGET.validate_python(decode_columns(TARGETS, name_columns(TARGETS, columns)))
         for columns in connection.execute(query)

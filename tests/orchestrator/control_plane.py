@@ -29,7 +29,7 @@ from orchestrator.jobs.service.submission import SubmissionService
 from orchestrator.jobs.service.validation import SpecValidator
 from orchestrator.jobs.store.sql_store import SqlStore
 from orchestrator.nodes.service.nodes import NodeService
-from orchestrator.notifications.rules.receivers import NotificationReceiver
+from orchestrator.notifications.rules.targets import NotificationTarget
 from orchestrator.scheduling.model.workloads import SchedulerConfig
 from orchestrator.scheduling.service import JobPlanner
 from orchestrator.storage.bundles import BundleStore
@@ -47,7 +47,7 @@ class Place:
 
     def __init__(self, store: SqlStore, folder: Path, prices: Sequence[Price] = ()) -> None:
         self.store, self.clock, self.wake = store, SimClock(), threading.Event()
-        store.outbox.save_setting_target(NotificationReceiver("webhook_url", "*", (), "https", "sealed", 0.0))
+        store.outbox.save_setting_target(NotificationTarget("webhook_url", "*", (), "https", "sealed", 0.0))
         self.cluster = SimCluster(self.clock, Dice(1, faults=False), nodes=1)
         self.secrets = JobSecrets(store, FernetVault(lambda make: (KEY,)))
         self.inventory = InventoryUpdater(store, self.cluster.storage, lambda job: job.id)

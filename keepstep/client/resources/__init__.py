@@ -1,1 +1,1 @@
-"""The methods of ``Client`` for nodes, accounts and receivers."""
+"""The methods of ``Client`` for nodes, accounts and targets."""

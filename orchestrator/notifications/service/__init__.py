@@ -1,1 +1,1 @@
-"""Manages the receivers of notifications, and delivers saved notifications to them."""
+"""Manages the targets of notifications, and delivers saved notifications to them."""

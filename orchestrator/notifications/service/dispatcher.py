@@ -16,13 +16,13 @@ from functools import partial
 
 from orchestrator.clock import WallClock
 from orchestrator.errors import Unavailable
-from orchestrator.notifications.rules.receivers import (
+from orchestrator.notifications.rules.targets import (
     GIVE_UP_S,
     MESSAGE_INTERVAL_S,
-    NotificationReceiver,
+    NotificationTarget,
 )
-from orchestrator.notifications.service.receivers import ReceiverService
 from orchestrator.notifications.service.senders import DeliveryError
+from orchestrator.notifications.service.targets import TargetService
 from orchestrator.notifications.store import SqlOutbox
 from workers.system.background import background_loop, start_thread
 
@@ -33,9 +33,9 @@ POLL_S = 2.0
 class NotificationDispatcher:
     """Sends saved notifications to their targets."""
 
-    def __init__(self, outbox: SqlOutbox, receivers: ReceiverService, clock: WallClock) -> None:
+    def __init__(self, outbox: SqlOutbox, targets: TargetService, clock: WallClock) -> None:
         self._outbox = outbox
-        self._receivers = receivers
+        self._targets = targets
         self._clock = clock
         self._stopping = threading.Event()
         self._sends: dict[int | None, Future[None]] = {}  # those under way, by target id
@@ -49,9 +49,9 @@ class NotificationDispatcher:
         self._sends = {key: call for key, call in self._sends.items() if not call.done()}
         waiting_ids = self._outbox.waiting().keys() - self._sends.keys()
         started = {
-            receiver.id: start_thread(self._guard, partial(self._send_pending, receiver))
-            for receiver in self._outbox.receivers()
-            if receiver.id in waiting_ids and receiver.health.is_due(self._clock.now())
+            target.id: start_thread(self._guard, partial(self._send_pending, target))
+            for target in self._outbox.targets()
+            if target.id in waiting_ids and target.health.is_due(self._clock.now())
         }
         self._sends |= started
         return [*started.values()]
@@ -60,26 +60,24 @@ class NotificationDispatcher:
         while not self._stopping.wait(POLL_S):
             self._guard(self.once)
 
-    def _send_pending(self, receiver: NotificationReceiver) -> None:
-        notifications = self._outbox.pending(receiver)
+    def _send_pending(self, target: NotificationTarget) -> None:
+        notifications = self._outbox.pending(target)
         if not notifications:  # the target has just been removed
             return
         now = self._clock.now()
         try:
-            self._receivers.send(receiver, notifications)
+            self._targets.send(target, notifications)
         except DeliveryError as error:
-            _log.warning("target %s: %s", receiver.name, error)
+            _log.warning("target %s: %s", target.name, error)
             finished = [one for one in notifications if error.is_final or now - one.at > GIVE_UP_S]
             for dropped in finished:
-                _log.error("target %s never got this notification: %s", receiver.name, dropped.text)
-            dropped_count = receiver.health.dropped + len(finished)
-            health = replace(
-                receiver.health, failed_at=now, error=str(error), dropped=dropped_count
-            )
+                _log.error("target %s never got this notification: %s", target.name, dropped.text)
+            dropped_count = target.health.dropped + len(finished)
+            health = replace(target.health, failed_at=now, error=str(error), dropped=dropped_count)
         else:
             finished = notifications
-            health = replace(receiver.health, sent_at=now)
-        self._outbox.save_try(replace(receiver, health=health), finished)
+            health = replace(target.health, sent_at=now)
+        self._outbox.save_try(replace(target, health=health), finished)
 
     def _guard(self, work: Callable[[], object]) -> None:
         """Log an error and pause. Else a database that refuses writes would repeat each message."""

@@ -1,7 +1,7 @@
 """Sends one message to one URL: to a webhook with httpx, to mail and chat with Apprise.
 
 Invariant: a URL is a secret, because most services put their token into it. So we pass on no text
-of a library or a receiver.
+of a library or a target.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ import httpx
 from standardwebhooks import Webhook
 
 from orchestrator.notifications.rules.messages import Notification, merge_texts
-from orchestrator.notifications.rules.receivers import MAIL, WEBHOOKS, url_problem, url_scheme
+from orchestrator.notifications.rules.targets import MAIL, WEBHOOKS, url_problem, url_scheme
 
 TIMEOUT_S = 10.0
 REJECTED_STATUSES = frozenset({400, 413, 422})  # a retry would only hold up other notifications
@@ -36,7 +36,7 @@ NO_APPRISE = (
 class DeliveryError(Exception):
     """The text says why, without secrets.
 
-    ``is_final``: the receiver would never accept this message.
+    ``is_final``: the target would never accept this message.
     """
 
     def __init__(self, text: str, is_final: bool = False) -> None:
@@ -70,7 +70,7 @@ def send_message(
 ) -> None:
     """Send notifications, oldest first, as one message.
 
-    ``secret`` signs it for a webhook. Raises DeliveryError. A receiver that answers slowly enough
+    ``secret`` signs it for a webhook. Raises DeliveryError. A target that answers slowly enough
     can block this forever.
     """
     _keep_urls_out_of_logs()
@@ -82,7 +82,7 @@ def send_message(
     except DeliveryError:
         raise
     except Exception as error:
-        raise DeliveryError(f"the receiver cannot be reached ({type(error).__name__})") from None
+        raise DeliveryError(f"the target cannot be reached ({type(error).__name__})") from None
 
 
 def _keep_urls_out_of_logs() -> None:
@@ -124,7 +124,7 @@ def _post_to_webhook(notifications: Sequence[Notification], url: str, secret: st
     with httpx.stream("POST", url, content=body, headers=headers, timeout=TIMEOUT_S) as answer:
         if not answer.is_success:
             raise DeliveryError(
-                f"the receiver answered with status {answer.status_code}",
+                f"the target answered with status {answer.status_code}",
                 is_final=answer.status_code in REJECTED_STATUSES,
             )
 

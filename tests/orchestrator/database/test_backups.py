@@ -27,7 +27,7 @@ from orchestrator.jobs.model.states import AttemptState, JobState
 from orchestrator.jobs.model.stops import Stop, StopCause
 from orchestrator.jobs.store.sql_store import SqlStore
 from orchestrator.notifications.rules.messages import Notification
-from orchestrator.notifications.rules.receivers import NotificationReceiver
+from orchestrator.notifications.rules.targets import NotificationTarget
 from orchestrator.notifications.store import add_notifications
 from orchestrator.settings import ServerSettings
 from orchestrator.storage.location_check import require_home
@@ -69,7 +69,7 @@ def test_every_row_comes_back_and_no_id_is_used_twice(
 ) -> None:
     store.save_update(replace(full_step(add(store, 1)), checkpoints=()), FENCE)
     (tmp_path / "storage/jobs" / job_id(1)).mkdir(parents=True)
-    store.outbox.add_target(NotificationReceiver("hook", "*", ("JobFailed",), "https", "sealed", 1.0))
+    store.outbox.add_target(NotificationTarget("hook", "*", ("JobFailed",), "https", "sealed", 1.0))
     with write_transaction(engine) as connection:
         add_notifications(connection, [Notification(1.0, "JobFailed", "it waits")])
     deleted = add(store, 2)

@@ -17,7 +17,7 @@ from orchestrator.jobs.rules.lifecycle.decision import JobDecision
 from orchestrator.jobs.rules.lifecycle.pauses import watch_pause
 from orchestrator.jobs.rules.plan import plan_jobs
 from orchestrator.notifications.rules.messages import NoticeEvent, Notification, build_job_notifications
-from orchestrator.notifications.rules.receivers import NotificationReceiver, url_problem
+from orchestrator.notifications.rules.targets import NotificationTarget, url_problem
 from tests.orchestrator.database.values import incident
 from tests.orchestrator.decisions import running
 from tests.orchestrator.make import NOW, ROOTS, attempt, node, seen
@@ -98,7 +98,7 @@ def test_the_plan_watches_pauses() -> None:
     ],
 )
 def test_who_gets_a_notification(project: str, events: tuple[str, ...], about: dict[str, Any], wanted: bool) -> None:
-    assert NotificationReceiver("t", project, events, "https", None, NOW).wants(Notification(NOW, "JobFailed", "", **about), ()) is wanted
+    assert NotificationTarget("t", project, events, "https", None, NOW).wants(Notification(NOW, "JobFailed", "", **about), ()) is wanted
 
 
 @pytest.mark.parametrize(

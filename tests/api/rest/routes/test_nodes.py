@@ -18,7 +18,7 @@ from orchestrator.jobs.model.states import JobState
 from orchestrator.jobs.rules.lifecycle.decision import JobDecision
 from orchestrator.nodes.rules.plan import NodePlanInput, plan_nodes
 from orchestrator.notifications.service.dispatcher import NotificationDispatcher
-from orchestrator.notifications.service.receivers import ReceiverService
+from orchestrator.notifications.service.targets import TargetService
 from tests.api.awkward_texts import EVIL, PROSE, control_characters
 from tests.api.cli.calls import in_terminal, keepstep
 from tests.api.conftest import Running
@@ -109,8 +109,8 @@ def test_the_webhook_misses_nothing(server: Running, cluster: SimCluster, receiv
     caplog.set_level(logging.INFO)
     control, url = server.control, f"http://127.0.0.1:{receiver.server_port}/top-secret"
     clock = SimClock(control.clock.now())
-    receivers = ReceiverService(control.store.outbox, control.services.receivers._vault, clock, url)
-    receivers.save_setting()
+    targets = TargetService(control.store.outbox, control.services.targets._vault, clock, url)
+    targets.save_setting()
     sicken(server, cluster)
     cluster.down.add("node1")
     control.reconciler.once()
@@ -120,7 +120,7 @@ def test_the_webhook_misses_nothing(server: Running, cluster: SimCluster, receiv
     control.store.save_update(failing.build_update(), control.lease.require())
     done = replace(control.store.job(server.submit()["id"]), state=JobState.SUCCEEDED, reason="Completed")
     control.store.save_update(JobUpdate(done, None, (JobEvent(done.id, control.clock.now(), "Completed", ""),)), control.lease.require())
-    courier = NotificationDispatcher(control.store.outbox, receivers, clock)
+    courier = NotificationDispatcher(control.store.outbox, targets, clock)
     for receiver.status in (503, 204, 204):
         wait(courier.once())
         clock.at += 60
@@ -138,5 +138,5 @@ def test_the_webhook_misses_nothing(server: Running, cluster: SimCluster, receiv
     assert [(target["name"], target["waiting"], target["dropped"]) for target in Client().targets()] == [("webhook_url", 0, 1)]
     with pytest.raises(ApiError, match="KEEPSTEP_WEBHOOK_URL"):
         Client().remove_target("webhook_url")
-    control.services.receivers.save_setting()
+    control.services.targets.save_setting()
     assert Client().targets() == []

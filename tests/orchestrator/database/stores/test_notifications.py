@@ -17,7 +17,7 @@ from orchestrator.jobs.store.sql_store import SqlStore
 from orchestrator.nodes.model.records import DAY, NodeEventRecord
 from orchestrator.nodes.rules.plan import NodePlan
 from orchestrator.notifications.rules.messages import Notification
-from orchestrator.notifications.rules.receivers import NotificationReceiver
+from orchestrator.notifications.rules.targets import NotificationTarget
 from orchestrator.notifications.store import add_notifications
 from tests.orchestrator.database.values import FENCE, T0, full_step, new_job, submitted
 from workers.contract.messages import NodePlace
@@ -26,12 +26,12 @@ from workers.contract.messages import NodePlace
 def add_targets(store: SqlStore, *projects: str) -> None:
     for project in projects:
         store.projects.save(Project(project.replace("*", "other")), ())
-        store.outbox.add_target(NotificationReceiver(project, project, (), "https", "sealed", T0))
+        store.outbox.add_target(NotificationTarget(project, project, (), "https", "sealed", T0))
 
 
 def received(store: SqlStore) -> dict[str, list[str]]:
     found: dict[str, list[str]] = {}
-    for target in store.outbox.receivers():
+    for target in store.outbox.targets():
         for notification in store.outbox.pending(target):
             found.setdefault(target.name, []).append(notification.node or notification.event)
             store.outbox.save_try(target, [notification])

@@ -11,7 +11,7 @@ if TYPE_CHECKING:
     from keepstep.schemas import NewTarget, Target, TargetTest
 
 
-class ReceiverClient(BaseClient):
+class TargetClient(BaseClient):
     """Manages the targets of notifications.
 
     Operators and admins manage all targets, and other users those for their own jobs.
@@ -36,7 +36,7 @@ class ReceiverClient(BaseClient):
         )
 
     def test_target(self, name: str) -> TargetTest:
-        """Send a test notification, and return whether the receiver accepted it."""
+        """Send a test notification, and return whether the target accepted it."""
         return cast("TargetTest", self._server.post(f"{resource_path('targets', name)}/test"))
 
     def remove_target(self, name: str) -> None:

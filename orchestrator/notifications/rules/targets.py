@@ -95,8 +95,8 @@ class DeliveryHealth:
 
 
 @dataclass(frozen=True)
-class NotificationReceiver:
-    """A webhook, mailbox or chat that gets notifications. Users call it a target."""
+class NotificationTarget:
+    """A webhook, mailbox or chat that gets notifications."""
 
     name: str
     project: str

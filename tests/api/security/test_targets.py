@@ -26,9 +26,9 @@ from orchestrator.jobs.model.states import JobState
 from orchestrator.jobs.rules.lifecycle.decision import JobDecision
 from orchestrator.nodes.model.records import NodeEventRecord
 from orchestrator.nodes.rules.plan import NodePlan
-from orchestrator.notifications.service import receivers
+from orchestrator.notifications.service import targets
 from orchestrator.notifications.service.dispatcher import NotificationDispatcher
-from orchestrator.notifications.service.receivers import ReceiverService
+from orchestrator.notifications.service.targets import TargetService
 from tests.api.cli.calls import keepstep
 from tests.api.conftest import Running
 from tests.api.monitoring import Receiver, receiving
@@ -42,11 +42,11 @@ class Post:
     def __init__(self, server: Running, receiver: Receiver) -> None:
         self.server, self.receiver, self.clock = server, receiver, SimClock(server.control.clock.now())
         self.place = f"127.0.0.1:{receiver.server_port}/hush"
-        self.restart(server.control.services.receivers._vault)
+        self.restart(server.control.services.targets._vault)
 
     def restart(self, vault: FernetVault) -> None:
         outbox = self.server.control.store.outbox
-        self.courier = NotificationDispatcher(outbox, ReceiverService(outbox, vault, self.clock, None), self.clock)
+        self.courier = NotificationDispatcher(outbox, TargetService(outbox, vault, self.clock, None), self.clock)
 
     def fail(self, **spec: Any) -> str:
         control = self.server.control
@@ -81,9 +81,9 @@ def test_a_webhook_is_signed_and_repeated_with_the_same_id(post: Post) -> None:
     job, _ = post.fail(project="vision"), post.fail()
     post.receiver.status = 503
     failed = post.deliver()["hook"]
-    assert (failed["failing"], failed["waiting"], failed["last_error"]) == (True, 1, "the receiver answered with status 503")
+    assert (failed["failing"], failed["waiting"], failed["last_error"]) == (True, 1, "the target answered with status 503")
     post.receiver.status = 204
-    post.restart(post.server.control.services.receivers._vault)
+    post.restart(post.server.control.services.targets._vault)
     assert post.deliver(59)["hook"] == failed
     healed = post.deliver(1)["hook"]
     assert healed == failed | {"failing": False, "waiting": 0, "last_sent_at": healed["last_sent_at"]}
@@ -101,7 +101,7 @@ def test_a_storm_sends_one_message_per_minute(post: Post) -> None:
     for name in names:
         control.store.nodes.save(NodePlan(events=[NodeEventRecord(name, post.clock.now(), "NodeLost", "it left")]), None)
         post.deliver(1)
-    post.restart(control.services.receivers._vault)
+    post.restart(control.services.targets._vault)
     assert post.deliver()["hook"]["waiting"] == 29
     assert post.deliver(60)["hook"]["waiting"] == 0
     assert [[item["node"] for item in message["items"]] for message in post.receiver.received] == [names[:1], names[1:]]
@@ -146,10 +146,10 @@ def test_a_silent_target_delays_no_other(post: Post, monkeypatch: pytest.MonkeyP
         post.fail()
         post.deliver(60)
         assert (len(post.receiver.received), stuck.done()) == (2, False)
-        monkeypatch.setattr(receivers, "SEND_S", 0.05)
-        assert Client().test_target("a-silent") == {"sent": False, "error": "the receiver did not finish its answer within 0.05 s"}
+        monkeypatch.setattr(targets, "SEND_S", 0.05)
+        assert Client().test_target("a-silent") == {"sent": False, "error": "the target did not finish its answer within 0.05 s"}
     stuck.result(5)
-    assert Client().targets()[0]["last_error"].startswith("the receiver cannot be reached")
+    assert Client().targets()[0]["last_error"].startswith("the target cannot be reached")
 
 
 def test_a_lost_key_and_dropped_notifications_are_shown(post: Post) -> None:

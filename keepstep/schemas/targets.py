@@ -47,6 +47,6 @@ class TargetTest(TypedDict):
     """The result of sending a test notification."""
 
     sent: bool
-    """Whether the receiver accepted it."""
+    """Whether the target accepted it."""
     error: str
     """Why it did not. Empty if it did."""

@@ -19,12 +19,12 @@ target = typer.Typer(
     no_args_is_help=True,
     rich_markup_mode=None,
 )
-ReceiverArgument = Annotated[str, typer.Argument(help="The target's name.")]
+TargetArgument = Annotated[str, typer.Argument(help="The target's name.")]
 
 
 @target.command("add")
 def add_target(
-    name: ReceiverArgument,
+    name: TargetArgument,
     project: Annotated[
         str | None,
         typer.Option(help="For operators: a project, or '*' for all. Default: your own jobs."),
@@ -56,7 +56,7 @@ def add_target(
     if added["secret"]:
         show.print_facts([("secret", added["secret"])])
         show.print_remark(
-            "KeepStep cannot show this secret again. Your receiver needs it to verify signatures"
+            "KeepStep cannot show this secret again. Your webhook needs it to verify signatures"
         )
 
 
@@ -67,17 +67,17 @@ def list_targets(as_json: AsJson = False, state_dir: StateDir = None) -> None:
     if as_json:
         show.print_json_items(targets)
     else:
-        _print_receivers(targets)
+        _print_targets(targets)
 
 
 @target.command("test")
 def send_test(
-    name: ReceiverArgument,
+    name: TargetArgument,
     reason: ReasonOption = "",
     as_json: AsJson = False,
     state_dir: StateDir = None,
 ) -> None:
-    """Send a test notification. The exit code is 1 if the receiver does not accept it."""
+    """Send a test notification. The exit code is 1 if the target does not accept it."""
     result = connect(state_dir, reason).test_target(name)
     if as_json:
         show.print_json(result)
@@ -93,7 +93,7 @@ def send_test(
 
 @target.command("remove")
 def remove_target(
-    name: ReceiverArgument,
+    name: TargetArgument,
     reason: ReasonOption = "",
     as_json: AsJson = False,
     state_dir: StateDir = None,
@@ -106,34 +106,34 @@ def remove_target(
         show.print_line(f"Target {name} is removed.")
 
 
-def _print_receivers(targets: Sequence[Target]) -> None:
+def _print_targets(targets: Sequence[Target]) -> None:
     rows = [
         [
-            receiver["name"],
-            f"user {receiver['user']}" if receiver["user"] else receiver["project"],
-            receiver["service"],
-            _describe_status(receiver),
-            receiver["waiting"],
-            receiver["dropped"],
-            show.format_time(receiver["last_sent_at"]),
-            receiver["events"] or "all",
+            target["name"],
+            f"user {target['user']}" if target["user"] else target["project"],
+            target["service"],
+            _describe_status(target),
+            target["waiting"],
+            target["dropped"],
+            show.format_time(target["last_sent_at"]),
+            target["events"] or "all",
         ]
-        for receiver in targets
+        for target in targets
     ]
     show.print_table(
         ["NAME", "JOBS OF", "SERVICE", "STATUS", "WAITING", "DROPPED", "LAST SENT", "EVENTS"],
         rows,
         cut=["EVENTS"],
     )
-    for failed in (receiver for receiver in targets if receiver["last_failed_at"]):
+    for failed in (target for target in targets if target["last_failed_at"]):
         show.print_line(
             f"{failed['name']} last failed at {show.format_time(failed['last_failed_at'])}: "
             f"{failed['last_error']}"
         )
 
 
-def _describe_status(receiver: Target) -> str | None:
-    """Return "failing" or "ok"; None if the receiver has got nothing yet."""
-    if receiver["failing"]:
+def _describe_status(target: Target) -> str | None:
+    """Return "failing" or "ok"; None if the target has got nothing yet."""
+    if target["failing"]:
         return "failing"
-    return "ok" if receiver["last_sent_at"] else None
+    return "ok" if target["last_sent_at"] else None

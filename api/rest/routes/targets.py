@@ -17,10 +17,10 @@ from api.rest.routes.users import ProjectOrWildcard
 from keepstep import schemas
 from orchestrator.jobs.spec.value_types import NAME_RULE, make_spec_error
 from orchestrator.notifications.rules.messages import NoticeEvent
-from orchestrator.notifications.rules.receivers import MAX_URL, NotificationReceiver
+from orchestrator.notifications.rules.targets import MAX_URL, NotificationTarget
 
 router = APIRouter(tags=["notices"])
-ReceiverNameParam = Annotated[
+TargetNameParam = Annotated[
     str, Path(min_length=1, max_length=63, description="The target's name, 1 to 63 characters.")
 ]
 EVENTS = f"The events that it gets, up to 50 of {', '.join(NoticeEvent)}. Empty: all."
@@ -58,15 +58,15 @@ class TargetRequest(RequestBody):
         return value
 
 
-def _serialize_receiver(receiver: NotificationReceiver, waiting: int) -> schemas.Target:
-    health = receiver.health
+def _serialize_target(target: NotificationTarget, waiting: int) -> schemas.Target:
+    health = target.health
     return schemas.Target(
-        name=receiver.name,
-        project=receiver.project,
-        user=receiver.user,
-        service=receiver.service,
-        events=list(receiver.events),
-        created_at=format_utc(receiver.created_at),
+        name=target.name,
+        project=target.project,
+        user=target.user,
+        service=target.service,
+        events=list(target.events),
+        created_at=format_utc(target.created_at),
         waiting=waiting,
         dropped=health.dropped,
         failing=health.is_failing,
@@ -84,13 +84,10 @@ def list_targets(
 
     The server's setting `webhook_url` appears as a target of that name.
     """
-    receivers, next_cursor = paginate(use_cases.receivers.all(), limit, cursor)
-    waiting_counts = use_cases.receivers.waiting()
+    targets, next_cursor = paginate(use_cases.targets.all(), limit, cursor)
+    waiting_counts = use_cases.targets.waiting()
     return Page[schemas.Target](
-        items=[
-            _serialize_receiver(receiver, waiting_counts.get(receiver.id, 0))
-            for receiver in receivers
-        ],
+        items=[_serialize_target(target, waiting_counts.get(target.id, 0)) for target in targets],
         next_cursor=next_cursor,
     )
 
@@ -103,8 +100,8 @@ def list_targets(
 )
 def add_target(use_cases: InjectedUseCases, asked: TargetRequest) -> schemas.NewTarget:
     """For a webhook, the answer has the signing secret. Returns 409 if the name is taken."""
-    receiver, secret = use_cases.receivers.add(asked.name, asked.project, asked.url, asked.events)
-    return {**_serialize_receiver(receiver, waiting=0), "secret": secret}
+    target, secret = use_cases.targets.add(asked.name, asked.project, asked.url, asked.events)
+    return {**_serialize_target(target, waiting=0), "secret": secret}
 
 
 @router.post(
@@ -113,12 +110,12 @@ def add_target(use_cases: InjectedUseCases, asked: TargetRequest) -> schemas.New
     responses=error_responses(404, 413),
 )
 @threads.in_own_lane
-def test_target(use_cases: InjectedUseCases, name: ReceiverNameParam) -> schemas.TargetTest:
-    """Sends the event `Test` once, and waits up to 25 s for the receiver.
+def test_target(use_cases: InjectedUseCases, name: TargetNameParam) -> schemas.TargetTest:
+    """Sends the event `Test` once, and waits up to 25 s for the target.
 
     Returns 200 even if that fails.
     """
-    error = use_cases.receivers.test(name)
+    error = use_cases.targets.test(name)
     return schemas.TargetTest(sent=not error, error=error)
 
 
@@ -128,6 +125,6 @@ def test_target(use_cases: InjectedUseCases, name: ReceiverNameParam) -> schemas
     status_code=204,
     responses=error_responses(404, 409),
 )
-def remove_target(use_cases: InjectedUseCases, name: ReceiverNameParam) -> None:
+def remove_target(use_cases: InjectedUseCases, name: TargetNameParam) -> None:
     """Also removes the notifications that wait for it."""
-    use_cases.receivers.remove(name)
+    use_cases.targets.remove(name)

@@ -16,12 +16,12 @@ from orchestrator.clock import WallClock
 from orchestrator.database.vault import FernetVault
 from orchestrator.errors import ForbiddenError, Locked, NotFoundError, RefusedError, Unavailable
 from orchestrator.notifications.rules.messages import TEST, Notification
-from orchestrator.notifications.rules.receivers import (
+from orchestrator.notifications.rules.targets import (
     CLUSTER_EVENTS,
     SETTING,
     SETTING_EVENTS,
     WEBHOOKS,
-    NotificationReceiver,
+    NotificationTarget,
     url_scheme,
 )
 from orchestrator.notifications.service import senders
@@ -36,7 +36,7 @@ LOCKED_REMEDY = (
 )
 
 
-class ReceiverService(ScopedService):
+class TargetService(ScopedService):
     """Manages and tests the targets of notifications. ``webhook_url``: the setting.
 
     Every method can raise Unavailable, and those that take a name NotFoundError
@@ -55,21 +55,21 @@ class ReceiverService(ScopedService):
 
     def save_setting(self) -> None:
         """Save the target that stands for ``webhook_url``, or remove it if that is unset."""
-        receiver = None
+        target = None
         if self._webhook_url is not None:
             service = url_scheme(self._webhook_url)
             now = self._clock.now()
-            receiver = NotificationReceiver(
+            target = NotificationTarget(
                 SETTING, ALL_PROJECTS, SETTING_EVENTS, service, sealed=None, created_at=now
             )
-        self._outbox.save_setting_target(receiver)
+        self._outbox.save_setting_target(target)
 
-    def all(self) -> list[NotificationReceiver]:
+    def all(self) -> list[NotificationTarget]:
         """Return the targets that the principal may manage, by name."""
         return [
-            receiver
-            for receiver in self._outbox.receivers()
-            if self.principal.may(Permission.OPERATE) or receiver.user == self.principal.user
+            target
+            for target in self._outbox.targets()
+            if self.principal.may(Permission.OPERATE) or target.user == self.principal.user
         ]
 
     def waiting(self) -> dict[int | None, int]:
@@ -78,7 +78,7 @@ class ReceiverService(ScopedService):
 
     def add(
         self, name: str, project: str | None, url: str, events: Sequence[str]
-    ) -> tuple[NotificationReceiver, str | None]:
+    ) -> tuple[NotificationTarget, str | None]:
         """Add a target for a project, or without one for the principal's own jobs.
 
         Return it, and its signing secret if it is a webhook. Raises RefusedError, ForbiddenError.
@@ -118,7 +118,7 @@ class ReceiverService(ScopedService):
             sealed = self._vault.seal(values)
         except Locked as error:
             raise Unavailable(f"the URL cannot be encrypted: {error}") from error
-        receiver = NotificationReceiver(
+        target = NotificationTarget(
             name,
             project or ALL_PROJECTS,
             events=tuple(dict.fromkeys(map(str, events))),
@@ -128,21 +128,21 @@ class ReceiverService(ScopedService):
             user=None if project else self.principal.user,
         )
         self.principal.audit(
-            detail=f"service = {receiver.service}, events = {', '.join(receiver.events) or 'all'}"
+            detail=f"service = {target.service}, events = {', '.join(target.events) or 'all'}"
         )
-        self._outbox.add_target(receiver)
-        return receiver, secret
+        self._outbox.add_target(target)
+        return target, secret
 
     def remove(self, name: str) -> None:
         """Remove a target. Raises RefusedError."""
-        receiver = self._require_target(name)
+        target = self._require_target(name)
         if name == SETTING:
             raise RefusedError(
                 "target_is_setting",
                 f"{SETTING} is a setting; to end it, remove KEEPSTEP_WEBHOOK_URL and restart the "
                 "server",
             )
-        self._calls.pop(receiver.id, None)
+        self._calls.pop(target.id, None)
         self._outbox.remove_target(name)
 
     def test(self, name: str) -> str:
@@ -156,12 +156,12 @@ class ReceiverService(ScopedService):
         self.principal.audit(detail=problem or "sent")
         return problem
 
-    def send(self, receiver: NotificationReceiver, notifications: Sequence[Notification]) -> None:
+    def send(self, target: NotificationTarget, notifications: Sequence[Notification]) -> None:
         """Try once to send notifications as one message, within SEND_S. Raises DeliveryError."""
-        calls = self._calls.setdefault(receiver.id, BoundedExecutor(MAX_CALLS_PER_TARGET))
+        calls = self._calls.setdefault(target.id, BoundedExecutor(MAX_CALLS_PER_TARGET))
         try:
             # Only the setting's target has nothing sealed.
-            values = self._vault.open(receiver.sealed) if receiver.sealed else {}
+            values = self._vault.open(target.sealed) if target.sealed else {}
             url = values.get("url", self._webhook_url)
             secret = values.get("secret")
             calls.wait(senders.send_message, notifications, url, secret, limit_s=SEND_S)
@@ -171,15 +171,15 @@ class ReceiverService(ScopedService):
             ) from None
         except TimeoutError:
             raise senders.DeliveryError(
-                f"the receiver did not finish its answer within {SEND_S:g} s"
+                f"the target did not finish its answer within {SEND_S:g} s"
             ) from None
 
-    def _require_target(self, name: str) -> NotificationReceiver:
-        receiver = next((receiver for receiver in self.all() if receiver.name == name), None)
-        if receiver is None:
+    def _require_target(self, name: str) -> NotificationTarget:
+        target = next((target for target in self.all() if target.name == name), None)
+        if target is None:
             raise NotFoundError(
                 "target_not_found",
                 f"target {name!r} does not exist; see `keepstep project target list`",
             )
-        self.principal.audit(project=receiver.project)
-        return receiver
+        self.principal.audit(project=target.project)
+        return target
