@@ -118,7 +118,8 @@ def test_each_action_needs_a_reason_and_is_recorded(server: Running, visitor: Vi
         assert "1 to 500 characters" in text(visitor.submit(f"/nodes/node0/{action}", reason=" "), 422)
         done = visitor.submit(f"/nodes/node0/{action}", reason=f"time to {action}")
         assert f"time to {action}" in text(visitor.get(done.headers["location"]))
-    assert [event.reason for event in server.control.services.nodes.history("node0", 99) if event.actor == "127.0.0.1"] == [*events.values()]
+    history = server.control.services.nodes.history("node0", 99)
+    assert [event.reason for event in history if event.actor == "127.0.0.1"] == [*events.values()]
 
 
 def test_a_sick_node_is_uncordoned_only_by_force(server: Running, visitor: Visitor, cluster: SimCluster) -> None:
