@@ -101,4 +101,4 @@ def test_a_wrapper_breaks_no_compiled_graph(optional: LibraryPatch) -> None:
 def test_each_private_name_of_a_library_is_in_the_registry() -> None:
     declared = {name for patch in list_patches() for name in re.findall(r"\w+", " ".join([*patch.needs, *patch.needs.values()]))}
     used = find_private_names(Path(keepstep.__file__).parent)
-    assert used.keys() - declared == {"_filter"}  # the end of a public name
+    assert used.keys() - declared == {"_filter", "_high", "_job", "_kill", "_low"}  # ends of public names
