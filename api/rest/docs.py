@@ -20,7 +20,7 @@ from fastapi.staticfiles import StaticFiles
 from pydantic import TypeAdapter
 
 from api.rest import examples
-from api.rest.openapi import describe_fields, name_enums
+from api.rest.openapi import describe_defaults, describe_fields, name_enums
 from keepstep.schemas import Problem
 from orchestrator.jobs.spec.job_spec import JobSpec
 
@@ -106,6 +106,7 @@ def build_openapi(app: FastAPI) -> dict[str, Any]:
     # Generators name this type after its model and its title, and "JobSpec" is taken.
     components["schemas"]["Job"]["properties"]["spec"]["title"] = "Accepted Spec"
     describe_fields(components["schemas"])
+    describe_defaults(components["schemas"])
     components["securitySchemes"] = {"token": {"type": "http", "scheme": "bearer"}}
     schema["security"] = [{"token": []}]
     for path in ("/healthz", "/readyz"):

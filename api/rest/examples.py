@@ -22,7 +22,7 @@ BODIES: dict[str, dict[str, Any]] = {
         "framework": "plain",
         "command": ["python", "-c", "print('hello')"],
     },
-    "ChangeRequest": {"max_cost": None},
+    "ChangeRequest": {"set": {"priority": 70}},
     "CancelRequest": {"grace_s": 30},
     "RetryRequest": {"step": "latest", "set": {"env.LR": "1e-4"}},
     "InvitationRequest": {"expires_in_s": 3600},

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 import inspect
+import json
 from collections.abc import Iterator
 from functools import cache
 from itertools import pairwise
@@ -73,6 +74,19 @@ def describe_fields(schemas: dict[str, Any]) -> None:
             continue
         for field, text in _list_field_docstrings(answer_type):
             schema["properties"][field]["description"] = text
+
+
+def describe_defaults(schemas: dict[str, Any]) -> None:
+    """Move the default of each field in ``schemas`` into its description.
+
+    Generated clients send a default as if the user had given it, and some garble it.
+    """
+    for schema in schemas.values():
+        for field in schema.get("properties", {}).values():
+            default = field.pop("default", None)
+            if default not in (None, []):
+                text = f"{field.get('description', '')} Default: {json.dumps(default)}."
+                field["description"] = text.lstrip()
 
 
 def _link_enums(part: Any) -> Any:

@@ -165,6 +165,15 @@ class SectionedGroup(TyperGroup):
                     formatter.write_dl(rows)
 
 
+class JobGroup(TyperGroup):
+    """Points to the top-level commands, because most of those are about jobs too."""
+
+    def resolve_command(self, ctx: Any, args: list[str]) -> Any:
+        if any(args[0] in names for names in SECTIONS.values()):
+            ctx.fail(f"No such command {args[0]!r}. Did you mean `keepstep {args[0]}`?")
+        return super().resolve_command(ctx, args)
+
+
 HELP = """Run training jobs on a cluster, and keep them going when processes, GPUs and nodes fail.
 
 Commands find the server on this machine through --state-dir or KEEPSTEP_STATE_DIR. To use another
@@ -203,6 +212,7 @@ COMMANDS: list[Callable[..., None]] = [
     files.download,
 ]
 job = typer.Typer(
+    cls=JobGroup,
     help="Plan, change or delete a job; see its checkpoints and more.",
     no_args_is_help=True,
     rich_markup_mode=None,

@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from keepstep.client.client import FINAL, POLL_S, Client
 from keepstep.client.errors import ApiError, BadInput, ServerDown
 from keepstep.client.submission.job_file import LoadedJobSpec, read_job_file
-from keepstep.common.formatting.units import format_number
+from keepstep.common.formatting.units import format_number, format_quantity
 from keepstep.protocol.reasons import Reason, mark_if_from_job
 from keepstep.protocol.roles import is_serving_role
 from keepstep.studies import compare, precision, preflight, resume, scaling
@@ -101,7 +101,8 @@ class StudyRunner:
         )
         hours = (gpus or sum(map(_count_nodes, self.planned))) * self._options.minutes / 60
         return (
-            f"The study runs up to {len(self.planned)} trials, one after the other. Each ends "
+            f"The study runs up to {format_quantity(len(self.planned), 'trial')}, "
+            "one after the other. Each ends "
             f"after {self._options.steps:,} steps or {self._options.minutes:g} min. Besides their "
             f"starts, they use at most {format_number(hours)} {'GPU' if gpus else 'node'} hours."
         )

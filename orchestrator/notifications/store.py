@@ -135,8 +135,8 @@ class SqlOutbox:
             if not insert_new(connection, TARGETS, [encode_row(TARGETS, target)], ("name",)):
                 raise RefusedError(
                     "target_exists",
-                    f"there is a target {target.name} already; "
-                    "choose another name, or remove it first",
+                    f"there is a target {target.name} already, perhaps of another user; "
+                    "choose another name",
                 )
 
     def remove_target(self, name: str) -> None:

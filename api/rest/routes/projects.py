@@ -50,7 +50,7 @@ class ProjectRequest(RequestBody):
         ),
     )
     weight: float = Field(
-        1,
+        default_factory=lambda: 1,  # so that OpenAPI names no default
         ge=0.001,
         le=1000,
         description="Its share of idle GPUs, relative to other projects, 0.001 to 1000.",

@@ -159,7 +159,8 @@ def change_user(
     "/users/{name}", summary="Remove a user", status_code=204, responses=error_responses(404)
 )
 def remove_user(use_cases: InjectedUseCases, name: UserNameParam) -> None:
-    """Revokes all their tokens. The users and targets that they added stay.
+    """Revokes their tokens, and removes the targets for their own jobs. All else that they added
+    stays.
     Their jobs go on, and their entries stay in the audit log."""
     use_cases.users.remove(name)
 

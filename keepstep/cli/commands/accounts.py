@@ -205,7 +205,7 @@ def remove_user(
     as_json: AsJson = False,
     state_dir: StateDir = None,
 ) -> None:
-    """Remove a user with their tokens. Their jobs go on, and the targets that they added stay."""
+    """Remove a user with their tokens and personal targets. Their jobs go on."""
     connect(state_dir, reason).remove_user(name)
     _print_result(f"User {name} is removed.", as_json)
 

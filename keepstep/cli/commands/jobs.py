@@ -734,7 +734,7 @@ def _remark_suspended(job: Job) -> None:
     if job["state"] != "SUSPENDED":
         return
     if job["reason"] != "Suspended":  # its message names the cause, such as a cost limit
-        show.print_remark(f"{job['id']} is {show.format_message(job)}; still waiting")
+        show.print_remark(f"{job['id']}: {show.format_message(job)}; still waiting")
     else:
         show.print_remark(
             f"{job['id']} is suspended; still waiting. "

@@ -113,7 +113,7 @@ class JobSpec(SpecSection):
         ),
     )
     framework: Framework = Field(
-        default="plain",
+        default_factory=lambda: "plain",  # until ``default_framework`` has chosen
         description=(
             f"{format_choices(FRAMEWORKS)}. The last two are pytorch. "
             "KeepStep preloads it and sets its cluster variables. "

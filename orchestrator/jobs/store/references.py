@@ -5,8 +5,7 @@ bundle of code. A job's "dependents" are the jobs with a reference to it that st
 
 - A row stays as long as its job. Whether it still holds follows from the job's state, so nothing
   has to release it.
-- A submit and a removal lock the same source before they look. So one of them sees the other, also
-  with several servers.
+- A submit and a removal lock the same source before they look. So one of them sees the other.
 """
 
 from __future__ import annotations

@@ -137,12 +137,13 @@ def test_short_help(command: str) -> None:
         ("set", "job set"),
         ("login", "user login"),
         ("stop", "cancel"),
+        ("job cancel", "cancel"),
         ("sumbit", "submit"),
         ("ledgr", "--help"),
     ],
 )
 def test_an_unknown_command_gets_one_suggestion(word: str, suggested: str) -> None:
-    done = keepstep(word)
+    done = keepstep(*word.split())
     assert (done.returncode, re.findall(r"`keepstep (.+?)`", done.stderr)) == (2, [suggested])
 
 

@@ -146,6 +146,13 @@ def test_operation_ids_are_plain_and_unique(server: Running) -> None:
     assert len(set(ids)) == len(ids)
 
 
+def test_no_field_has_a_default_that_a_generated_client_would_send(server: Running) -> None:
+    schemas = server.http.get("/openapi.json").json()["components"]["schemas"]
+    fields = {(model, name): field for model, schema in schemas.items() for name, field in schema.get("properties", {}).items()}
+    assert [key for key, field in fields.items() if "default" in field] == []
+    assert fields["JobSpec", "priority"]["description"].endswith("Default: 50.")
+
+
 def test_what_asks_the_cluster_is_answered(ready: Running, cluster: SimCluster) -> None:
     fill(ready, cluster)
     nodes = ready.http.get("/api/v1/nodes").json()["items"]
