@@ -14,7 +14,7 @@ from orchestrator.nodes.model.node import Node
 from orchestrator.nodes.model.records import SHARED_STORAGE_CHECK
 from orchestrator.storage.location_check import MARKERS_FOLDER
 from workers.contract.health import CheckResult, CheckStatus
-from workers.health.storage_proof import StorageUnusable, challenge_peer, require_writable
+from workers.health.storage_proof import FULL, StorageUnusable, challenge_peer, require_writable
 from workers.storage.folders import local_path
 
 
@@ -61,8 +61,8 @@ def challenge_node(url: str, ask: Callable[[str], str | None]) -> str | None:
     why = challenge_peer(url, ask)
     if why is not None:
         # With a full disk, the node has found our file and only failed to write its reply.
-        if why.startswith("DISK_FULL"):
-            raise StorageUnusable("it is full")
+        if why == FULL:
+            raise StorageUnusable(FULL)
         # Raise instead if the server cannot write there now: the storage is a bare mount point, or
         # an outage began during the challenge.
         require_writable(f"{url.rstrip('/')}/{MARKERS_FOLDER}")

@@ -18,13 +18,14 @@ from typing import TypeVar
 
 from workers.health.admission import AdmissionError
 from workers.health.child_client import ProbeProcess
-from workers.storage.folders import local_path, open_folder
+from workers.storage.folders import StorageFull, local_path, open_folder
 from workers.system.background import BoundedExecutor
 
 ANSWER_S = 20.0  # for each use of the storage
 CHILD_S = 3 * ANSWER_S
 NONCE_PATTERN = "^[0-9a-f]{32}$"
 OTHER_FILES = "node and server do not see the same files there"
+FULL = "it is full"
 T = TypeVar("T")
 _calls = BoundedExecutor(128)
 
@@ -130,6 +131,8 @@ def _call_storage(function: Callable[[str, str], T], url: str, name: str) -> T:
     """Call ``function(url, name)`` with a time limit. Any error becomes StorageUnusable."""
     try:
         return _calls.wait(function, url, name, limit_s=ANSWER_S)
+    except StorageFull as error:
+        raise StorageUnusable(FULL) from error
     except Exception as error:  # each kind of storage has its own errors
         why = (
             getattr(error, "strerror", None)

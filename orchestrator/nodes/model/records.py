@@ -326,11 +326,13 @@ class NodeRecord:
 
     @property
     def conditions(self) -> list[Condition]:
-        """All conditions, the worst first."""
-        return sorted(
-            (*self.monitor_conditions, *self.server_conditions),
-            key=lambda condition: (-list(HealthAction).index(condition.action), condition.since),
-        )
+        """All conditions, the worst first. Of the warnings, one keeps jobs off the node."""
+
+        def rank(condition: Condition) -> tuple[int, bool, float]:
+            allows_jobs = condition.type != ServerCondition.STORAGE_NOT_SHARED
+            return -list(HealthAction).index(condition.action), allows_jobs, condition.since
+
+        return sorted((*self.monitor_conditions, *self.server_conditions), key=rank)
 
     @property
     def problems(self) -> list[Condition]:

@@ -128,7 +128,7 @@ def test_a_job_continues_in_the_next_allocation(slurm: Slurm) -> None:
 def test_jobs_are_saved_before_the_time_limit(slurm: Slurm) -> None:
     """Slurm warns 90 s before the end, or up to a minute earlier. No step is lost."""
     shutil.rmtree(slurm.home / "keepstep", ignore_errors=True)
-    (slurm.hosts.shared / "enough").unlink()
+    (slurm.hosts.shared / "enough").unlink(missing_ok=True)
     allocation = slurm.submit("--time=4 --signal=B:USR1@90", "project/job.yaml")
     wait_for("it waits for the next allocation", lambda: slurm.state(allocation) == "PENDING" and slurm.steps(), 240)
     steps = slurm.steps()

@@ -17,7 +17,7 @@ from orchestrator.scheduling.rules.queue import decide_queue
 from orchestrator.storage.location_check import MARKERS_FOLDER
 from orchestrator.storage.node_check import SharedStorageCheck
 from tests.orchestrator.make import ABSENT, NOW, ROOTS, attempt, job, node, spec
-from tests.orchestrator.nodes.fleet import PASSED, Fleet
+from tests.orchestrator.nodes.fleet import PASSED, Fleet, fault
 from workers.contract.health import CheckResult, CheckStatus
 from workers.contract.messages import Failure, FailureClass, Outcome
 from workers.health.storage_proof import respond
@@ -67,6 +67,11 @@ def test_a_read_only_mount_is_one_condition() -> None:
     fleet.blame("a", cause="cannot_start")
     fleet.checked((CheckResult("storage", CheckStatus.FAILED, "read-only"), *NOT_SHARED))
     assert [condition.type for condition in fleet.n0.conditions] == ["StorageNotShared"]
+
+
+def test_the_missing_storage_explains_a_node_before_an_older_warning(unmounted: Fleet) -> None:
+    unmounted.report(fault("warn", "StorageReadOnly"))
+    assert unmounted.n0.problems[0].type == "StorageNotShared"
 
 
 def test_a_lost_mount_leaves_no_strike(unmounted: Fleet) -> None:
