@@ -198,7 +198,7 @@ class ServerSettings(BaseSettings):
     )
     public_url: str | None = Field(
         None,
-        pattern=r"^https?://[^\s/]+/?$",
+        pattern=r"^https?://[^\s/?#][^\s?#]*$",
         description="where browsers reach the server; default: as they ask",
     )
 

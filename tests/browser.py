@@ -23,7 +23,9 @@ def browser(address: str, token: str | None = None, *, script: bool = True) -> I
     problems: list[str] = []
     expect.set_options(timeout=PATIENCE_MS)
     with sync_playwright() as playwright, playwright.chromium.launch(executable_path=program, args=["--disable-gpu"]) as chromium:
-        context = chromium.new_context(base_url=address, java_script_enabled=script, viewport={"width": WIDE, "height": 900})
+        context = chromium.new_context(
+            base_url=address, java_script_enabled=script, viewport={"width": WIDE, "height": 900}, ignore_https_errors=True
+        )
         context.set_default_timeout(PATIENCE_MS)
         context.on("weberror", lambda event: problems.append(str(event.error)))
         context.on("console", lambda line: problems.append(line.text) if "Content Security Policy" in line.text else None)

@@ -8,6 +8,7 @@ from fastapi import Request
 from fastapi.responses import HTMLResponse, RedirectResponse
 from jinja2 import Environment, PackageLoader, StrictUndefined
 
+from api.http.path_prefix import PATH_PREFIX
 from api.pages import assets, formats
 from api.security import auth, sessions
 from keepstep.common.formatting.speed import format_speed
@@ -41,6 +42,7 @@ TEMPLATES.filters["amount"] = format_amount
 TEMPLATES.filters["speed"] = format_speed
 TEMPLATES.tests["ended"] = lambda job: job["state"] in FINAL
 TEMPLATES.globals["static"] = assets.asset_url
+TEMPLATES.globals["root"] = PATH_PREFIX.get
 
 
 def compile_templates() -> None:

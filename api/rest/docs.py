@@ -19,6 +19,7 @@ from fastapi.responses import HTMLResponse
 from fastapi.staticfiles import StaticFiles
 from pydantic import TypeAdapter
 
+from api.http.path_prefix import PATH_PREFIX
 from api.rest import examples
 from api.rest.openapi import describe_defaults, describe_fields, name_enums
 from keepstep.schemas import Problem
@@ -65,12 +66,14 @@ def install_docs(app: FastAPI) -> None:
     router = APIRouter(include_in_schema=False)
 
     @cache
-    def document() -> bytes:
-        return json.dumps(build_openapi(app)).encode()
+    def document() -> dict[str, Any]:
+        return build_openapi(app)
 
     @router.get("/openapi.json")
     def openapi() -> Response:
-        return Response(document(), media_type="application/json")
+        prefix = PATH_PREFIX.get()
+        servers = {"servers": [{"url": prefix}]} if prefix else {}
+        return Response(json.dumps(document() | servers), media_type="application/json")
 
     @router.get("/docs")
     async def page() -> HTMLResponse:

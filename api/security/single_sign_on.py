@@ -17,6 +17,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.types import ASGIApp, Receive, Scope, Send
 
+from api.http.path_prefix import PATH_PREFIX
 from api.security.auth import SINGLE_SIGN_ON
 from keepstep.client.transport import CERTIFICATE_VARIABLES
 from orchestrator.errors import Unavailable
@@ -85,7 +86,7 @@ class OidcProvider:
 
     async def redirect_to_provider(self, request: Request) -> Response:
         """Send the browser to the provider. Raises Unavailable."""
-        base_url = request.base_url
+        base_url = request.base_url.replace(path=PATH_PREFIX.get())
         # Behind a proxy that ends TLS, the browser must come back with https. A client that fakes
         # this header only breaks its own login.
         if request.headers.get("x-forwarded-proto") == "https":

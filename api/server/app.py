@@ -11,6 +11,7 @@ from fastapi import Depends, FastAPI
 
 from api.http import errors
 from api.http.body import BodyMiddleware
+from api.http.path_prefix import PathPrefixMiddleware
 from api.http.security_headers import SecurityHeaders
 from api.joining.gate import JoinGate
 from api.pages import app as pages
@@ -81,7 +82,7 @@ Submit the job, follow its log until it has ended, and download its model as `mo
 
 - **Authentication:** send `Authorization: Bearer <token>` with every request except `/healthz` and
   `/readyz`. An admin gives you a token. The first admin's is in the file `token` in the server's
-  state folder. If you are [signed in](/login?next=/docs), calls from this page need no token.
+  state folder. If you are [signed in](login?next=/docs), calls from this page need no token.
 - **Permissions:** you get 403 if your role does not allow a request, and 404 for a job of a project
   that you may not view.
 - **Errors** are `application/problem+json`. `code` is stable, so programs can rely on it.
@@ -136,4 +137,5 @@ def create_app(
     app.add_middleware(BodyMiddleware)
     app.add_middleware(AuthMiddleware)  # middleware that is added later runs earlier
     app.add_middleware(SecurityHeaders)
+    app.add_middleware(PathPrefixMiddleware)
     return app

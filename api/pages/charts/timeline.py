@@ -16,6 +16,7 @@ from typing import NamedTuple
 
 from markupsafe import Markup, escape
 
+from api.http.path_prefix import PATH_PREFIX
 from api.pages.charts.axes import AxisScale, choose_time_ticks, choose_value_ticks, fit_value_scale
 
 BAR_Y = 46
@@ -248,7 +249,7 @@ def _draw_markers(run: JobTimeline) -> Iterator[str]:
         text = mark.text
         if len(marks) > 1:
             text += f" {len(marks) - 1:,} more around this time."
-        href = escape(mark.href)
+        href = escape(PATH_PREFIX.get() + mark.href)
         # "hit" is an invisible area for the pointer, and "bite" is a notch in the attempt's bar.
         shape = (
             '<path class="hit" d="M-9-6h18v56H-9z"/><path class="bite" d="M-4 17h8l-4 7z"/>'

@@ -20,25 +20,14 @@ from keepstep.client import Client
 from keepstep.client.errors import SettingsError
 from orchestrator.settings import load_server_settings
 from tests.api.conftest import NoCluster, serving, serving_at
+from tests.api.identity_provider import identity_provider
 from tests.api.security.conftest import Team
 
 
 @pytest.fixture(scope="module")
 def issuer() -> Iterator[str]:
-    from oidc_provider_mock import User, run_server_in_thread
-
-    claims = {
-        "ann": {"email": "Ann@example.com", "email_verified": True},
-        "forger": {"email": "ann@example.com", "email_verified": False},
-        "silent": {"email": "ann@example.com"},
-        "stranger": {"email": "stranger@example.com", "email_verified": True},
-        "admin": {"email": "admin"},
-    }
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setenv("AUTHLIB_INSECURE_TRANSPORT", "1")
-        patch.setenv("NO_PROXY", "localhost")
-        with run_server_in_thread(require_nonce=True, user_claims=[User(sub=sub, claims=one) for sub, one in claims.items()]) as provider:
-            yield f"http://localhost:{provider.server_port}"
+    with identity_provider() as address:
+        yield address
 
 
 @pytest.fixture

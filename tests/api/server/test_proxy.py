@@ -10,48 +10,85 @@ import ssl
 import subprocess
 import time
 from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 import httpx
 import pytest
+from playwright.sync_api import expect
 
+from api.security.single_sign_on import OidcProvider
 from keepstep.client import Client
-from tests.api.conftest import TOKEN, Running
+from orchestrator.nodes.rules.plan import NodePlanInput, plan_nodes
+from orchestrator.settings import load_server_settings
+from tests.api.conftest import TOKEN, NoCluster, Running, serving
+from tests.api.identity_provider import identity_provider
+from tests.api.job_logs import Logs
+from tests.api.pages.histories import trained
+from tests.browser import browser, log_in
+from tests.orchestrator import make
 
 NGINX = shutil.which("nginx", path=f"{os.environ['PATH']}:/usr/sbin")
 HOST = "127.0.0.2"  # for 127.0.0.1 the client reads no certificates from the environment
+PATH = "/train"
 GUIDE = Path(__file__).parents[3] / "docs" / "how-to/security.md"
 AROUND = "{user} daemon off; pid nginx.pid; error_log stderr; events {{}} http {{ access_log off; {temporary} {server} }}"
 TEMPORARY = "".join(f"{kind}_temp_path {kind};" for kind in ("client_body", "proxy", "fastcgi", "uwsgi", "scgi"))
 
 
-@pytest.fixture
-def proxy(server: Running, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
-    """Its address."""
-    certificate, key = tmp_path / "keepstep.pem", tmp_path / "keepstep.key"
+pytestmark = [pytest.mark.slow, pytest.mark.skipif(NGINX is None, reason="nginx is not installed; run .ci/install-programs")]
+
+
+@contextmanager
+def nginx(server: Running, path: str = "") -> Iterator[str]:
+    """Yield the address of KeepStep behind the proxy."""
+    folder = server.state_dir
+    certificate, key = folder / "keepstep.pem", folder / "keepstep.key"
     subject = ["-subj", "/CN=keepstep", "-addext", f"subjectAltName=IP:{HOST}"]
     made = ["openssl", "req", "-x509", "-newkey", "rsa:2048", "-nodes", "-days", "1", *subject, "-keyout", key, "-out", certificate]
     subprocess.run(made, check=True, capture_output=True)
-    monkeypatch.setenv("SSL_CERT_FILE", str(certificate))
     with socket.socket() as free:
         free.bind((HOST, 0))
         port = free.getsockname()[1]
-    (text,) = re.findall(r"```nginx\n(.*?)```", GUIDE.read_text(), re.DOTALL)
-    for known, here in {"443": f"{HOST}:{port}", "/etc/ssl": str(tmp_path), "127.0.0.1:8765": f"127.0.0.1:{server.port}"}.items():
+    text, below_a_path = re.findall(r"```nginx\n(.*?)```", GUIDE.read_text(), re.DOTALL)
+    if path:
+        text = re.sub(r" +location / .*\n.*\n", below_a_path, text)
+    for known, here in {"443": f"{HOST}:{port}", "/etc/ssl": str(folder), "127.0.0.1:8765": f"127.0.0.1:{server.port}"}.items():
         assert known in text
         text = text.replace(known, here)
     user = "user root;" if os.geteuid() == 0 else ""  # who may enter this folder
-    (tmp_path / "nginx.conf").write_text(AROUND.format(user=user, temporary=TEMPORARY, server=text))
-    with subprocess.Popen([str(NGINX), "-p", tmp_path, "-c", tmp_path / "nginx.conf"]) as running:
-        while socket.socket().connect_ex((HOST, port)):
-            assert running.poll() is None
-            time.sleep(0.05)
-        yield f"https://{HOST}:{port}"
-        running.terminate()
+    (folder / "nginx.conf").write_text(AROUND.format(user=user, temporary=TEMPORARY, server=text))
+    with subprocess.Popen([str(NGINX), "-p", folder, "-c", folder / "nginx.conf"]) as running, pytest.MonkeyPatch.context() as patch:
+        patch.setenv("SSL_CERT_FILE", str(certificate))
+        try:
+            while socket.socket().connect_ex((HOST, port)):
+                assert running.poll() is None
+                time.sleep(0.05)
+            yield f"https://{HOST}:{port}{path}"
+        finally:
+            running.terminate()
 
 
-@pytest.mark.slow
-@pytest.mark.skipif(NGINX is None, reason="nginx is not installed; run .ci/install-programs")
+@pytest.fixture
+def proxy(server: Running) -> Iterator[str]:
+    with nginx(server) as address:
+        yield address
+
+
+@pytest.fixture
+def proxy_with_path(server: Running) -> Iterator[str]:
+    with nginx(server, PATH) as address:
+        yield address
+
+
+@pytest.fixture
+def visitor(proxy_with_path: str) -> Iterator[httpx.Client]:
+    """Has signed in with a link, and follows redirects."""
+    with httpx.Client(base_url=proxy_with_path, follow_redirects=True, verify=False, trust_env=False) as client:
+        client.get(Client(proxy_with_path, TOKEN).login_link()).raise_for_status()
+        yield client
+
+
 def test_the_guide_s_proxy(trusted_proxy: None, server: Running, proxy: str, caplog: pytest.LogCaptureFixture) -> None:
     context = ssl.create_default_context()
     client = Client(proxy, TOKEN)
@@ -70,3 +107,67 @@ def test_the_guide_s_proxy(trusted_proxy: None, server: Running, proxy: str, cap
         assert large.json()["code"] == "bad_bundle"
         assert other.get("/api/v1/jobs", headers={"Authorization": "Bearer wrong", "X-Forwarded-For": "1.2.3.4"}).status_code == 401
     assert "from 127.0.0.3" in caplog.text
+
+
+def test_no_link_leaves_the_path(server: Running, visitor: httpx.Client) -> None:
+    trained(server, 1, 2)
+    server.control.store.nodes.save(plan_nodes(NodePlanInput({}, [make.node("a", gpus=2)]), make.NOW), None)
+    found, waiting = set(), [f"{PATH}/"]
+    while waiting:
+        page = visitor.get(visitor.base_url.join(waiting.pop()))
+        links = re.findall(r'(?:href|action|src|data-source)="(/[^"?#]*)', page.text)
+        assert [link for link in links if not link.startswith(f"{PATH}/")] == [], page.url
+        waiting += {link for link in links if "/api/" not in link} - found
+        found.update(links)
+    assert {f"{PATH}/audit/export", f"{PATH}/nodes/a/drain"} <= found
+
+
+@pytest.mark.parametrize(("asked", "shown"), [("/", "/jobs"), ("/nodes/", "/nodes"), ("/login?next=/usage", "/usage")])
+def test_redirects_stay_below_the_path(visitor: httpx.Client, asked: str, shown: str) -> None:
+    assert visitor.get(asked).raise_for_status().url.path == PATH + shown
+
+
+def test_the_session_cookie_goes_only_to_the_path(visitor: httpx.Client) -> None:
+    assert [cookie.path for cookie in visitor.cookies.jar] == [PATH]
+
+
+def test_the_api_description_names_the_path(visitor: httpx.Client) -> None:
+    assert visitor.get("/openapi.json").json()["servers"] == [{"url": PATH}]
+
+
+def test_single_sign_on_below_the_path(tmp_path: Path, upgraded: Path) -> None:
+    with identity_provider() as issuer:
+        provider = OidcProvider(load_server_settings(tmp_path, oidc_issuer=issuer, oidc_client_id="keepstep", oidc_client_secret="secret"))
+        with serving(tmp_path, upgraded, NoCluster(), provider) as server, nginx(server, PATH) as address:
+            server.http.post("/api/v1/users", json={"name": "ann@example.com", "role": "viewer"}).raise_for_status()
+            with httpx.Client(follow_redirects=True, verify=False, trust_env=False) as client:
+                at_provider = client.get(f"{address}/login/sso?next=/projects").url
+                assert client.post(at_provider, data={"sub": "ann"}).raise_for_status().url == f"{address}/projects"
+
+
+@pytest.mark.parametrize("prefix", ["//evil.example", "/\\evil.example", "/..", "https://evil.example", '/"><img>'])
+def test_a_forged_prefix_leads_nowhere_else(server: Running, prefix: str) -> None:
+    assert server.http.get("/", headers={"X-Forwarded-Prefix": prefix}).headers["location"] == "/jobs"
+
+
+def test_a_forged_prefix_opens_no_route(server: Running) -> None:
+    answer = httpx.get(f"{server.address}/static/api/v1/jobs", headers={"X-Forwarded-Prefix": "/static"}, trust_env=False, verify=False)
+    assert answer.status_code == 404
+
+
+@pytest.mark.exhaustive
+def test_a_browser_works_below_the_path(server: Running, proxy_with_path: str) -> None:
+    logs = Logs(server)
+    logs.write(b"first\n")
+    with browser(proxy_with_path) as page:
+        page.goto(f"{proxy_with_path}/jobs/{logs.id}/logs")
+        log_in(page, TOKEN)
+        page.get_by_role("button", name="Follow").click()
+        logs.write(b"second\n")
+        expect(page.get_by_role("log")).to_contain_text("second")
+        page.goto(f"{proxy_with_path}/jobs/{server.submit()['id']}")
+        page.get_by_role("link", name="Suspend…").click()
+        page.get_by_role("dialog").get_by_role("button", name="Suspend the job").click()
+        expect(page.get_by_role("link", name="Resume…")).to_be_visible()
+        page.get_by_role("button", name="Sign out").click()
+        expect(page).to_have_url(f"{proxy_with_path}/login")
