@@ -160,11 +160,11 @@ class EventReason(StrEnum):
 
     # Failures and recovery
     FAILURE = "Failure"
-    """what failed, who is to blame, and what happens next"""
+    """what failed, on which node, and what happens next"""
     RECOVERED = "Recovered"
-    """training reached a new step after a failure"""
+    """training reached a new step after a failure. The message says what that has cost"""
     RESTORING = "Restoring"
-    """which state training continues from"""
+    """where training continues without a failure, or from which of the script's checkpoints"""
     STARTED_OVER = "StartedOver"
     """a restart began the training again, or may have. The message says which"""
     STATE_UNUSABLE = "StateUnusable"
@@ -174,11 +174,11 @@ class EventReason(StrEnum):
 
     # Changing nodes
     NODES_CHANGING = "NodesChanging"
-    """a node is drained, granted or taken back, or ranks pause to move"""
+    """the job will leave a node, or has lost a spare"""
     PREEMPTING = "Preempting"
     """other jobs make room for this one"""
     NODES_CHANGED = "NodesChanged"
-    """the job continues on other, fewer or more nodes. Or whether leaving a node has helped"""
+    """the job continues on other, fewer or more nodes"""
     RESIZE_REFUSED = "ResizeRefused"
     """the data position or the state fits only one size, so the job waits instead of shrinking"""
 
@@ -221,10 +221,6 @@ class EventReason(StrEnum):
     """each JAX rank seems to train its own model"""
     WORK_SKIPPED = "WorkSkipped"
     """a restart can skip work after `run.step()` or code that failed, or lose files"""
-    RESUME_VERIFIED = "ResumeVerified"
-    """a step that was repeated after a restart had the same result in samples of the state"""
-    RESUME_UNVERIFIED = "ResumeUnverified"
-    """no repeated step was compared after a restart, or the comparison has no clear answer"""
     RESUME_DIFFERS = "ResumeDiffers"
     """a step that was repeated after a restart had another result"""
     LONG_PAUSE = "LongPause"

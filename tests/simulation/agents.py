@@ -372,7 +372,7 @@ class SimAgent:
             signal=rank.signal,
             signaled_by_us=rank.signaled_by_us,
             reports_steps=True,
-            restored=rank.restored,
+            restored=(rank.step or None) if rank.restored is None else rank.restored,
             restored_at=None if self.fetching else rank.started_at,
             first_step_at=rank.first_step_at,
             elastic=self.elastic,

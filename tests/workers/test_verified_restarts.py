@@ -142,7 +142,7 @@ def test_only_the_first_recovery_repeats_a_step_and_no_checkpoint_is_missed(play
         assert await job.kill() == 5
         await job.train(6)
         assert job.outcomes() == [(2, 1, "exact"), (5, 0, "unverified")]
-        assert "1 step lost; verification: exact" in job.events(EventReason.RECOVERED)
+        assert "Repeated 1 step; the checked step matched" in job.events(EventReason.RECOVERED)
         assert job.saved_weights() == {4: 10}
 
     play(story, 2, every_steps=4)
@@ -167,7 +167,7 @@ def test_a_replacement_goes_back_and_the_other_nodes_compare(play: Play, env: di
         await job.train(4)
         await job.train(5)
         assert job.outcomes() == [(2, 1, "exact")]
-        assert job.events(EventReason.RESUME_VERIFIED).endswith("(on 1 of 2 ranks)")
+        assert job.group.resumes[-1].verification_detail.endswith("(on 1 of 2 ranks)")
 
     play(story, 2, env=env)
 
@@ -176,9 +176,9 @@ def test_a_planned_move_loses_no_step_and_is_unverified(play: Play) -> None:
     async def story(job: Job) -> None:
         job.allow(10**6)
         await job.local.coordinator.assign(Assignment((NodePlace(1, "n1"),), draining=frozenset({0})), Secrets(), 1)
-        await job.until(lambda: job.events(EventReason.RESUME_UNVERIFIED))
+        await job.until(lambda: any(each.verification for each in job.group.resumes))
         assert [each.verification for each in job.group.resumes] == ["unverified"]
-        assert "0 steps lost" in job.events(EventReason.RESTORING)
+        assert "Repeated 0 steps" in job.events(EventReason.RESTORING)
 
     play(story, script=SCRIPT + "    time.sleep(0.02)")
 

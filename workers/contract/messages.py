@@ -11,6 +11,7 @@ from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from typing import Annotated
 
+from keepstep.common.formatting.units import join_sentences
 from keepstep.protocol.protection import ProtectionReport
 from keepstep.protocol.reasons import Reason
 from keepstep.protocol.report import (
@@ -88,11 +89,11 @@ class FollowUp(StrEnum):
 
 
 FOLLOW_UPS = {
-    FollowUp.RESTART: "all ranks restart in place",
+    FollowUp.RESTART: "the ranks restart",
     FollowUp.RESTART_RANK: "this rank restarts alone",
-    FollowUp.REPLACE: "another node takes over",
+    FollowUp.REPLACE: "the job needs another node",
     FollowUp.RESIZE: "the job changes its size",
-    FollowUp.RELAUNCH: "another attempt follows",
+    FollowUp.RELAUNCH: "the job goes back to the queue",
     FollowUp.STOP: "the job stops",
 }
 
@@ -379,10 +380,9 @@ class Incident:
     def message(self) -> str:
         """The incident in one line."""
         follow_up = ": ".join(filter(None, (FOLLOW_UPS[self.action], self.action_reason)))
-        if self.action == FollowUp.REPLACE and not self.action_reason:  # none has come yet
-            follow_up = "the job needs another node"
-        kind = "cause unclear" if self.kind == FailureClass.UNKNOWN else self.kind
-        return "; ".join(filter(None, (f"{kind}: {self.evidence}", self.hint, follow_up)))
+        if self.action in (FollowUp.REPLACE, FollowUp.RESIZE):  # the reason describes the move
+            follow_up = self.action_reason or follow_up
+        return join_sentences(self.evidence, self.hint, follow_up)
 
 
 @dataclass(frozen=True)

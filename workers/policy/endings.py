@@ -225,9 +225,8 @@ def lose_attempt(group: Group, reason: Reason, message: str) -> Stop:
     """End the attempt as lost, so that the server starts another one from storage."""
     if group.recovery is not None:
         incident = group.recovery.incident
-        group = put_incident(
-            group, replace(incident, action=FollowUp.RELAUNCH, action_reason=message)
-        )
+        why = "" if message == incident.evidence else message
+        group = put_incident(group, replace(incident, action=FollowUp.RELAUNCH, action_reason=why))
     has_no_new_state = group.has_never_trained and reason is Reason.NODE_LOST
     return Stop(group, Ending(Outcome.LOST, reason, message, save=not has_no_new_state))
 

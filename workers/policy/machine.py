@@ -129,7 +129,6 @@ def abort_group(group: Group, error: Exception, now: float) -> Group:
     ending = group.ending
     if ending is None or group.is_finishing:
         text = f"KeepStep's recovery rules raised {error!r}; {OUR_BUG}"
-        group = group.with_event(now, EventReason.FAILURE, text)
         ending = Ending(Outcome.LOST, Reason.INTERNAL_ERROR, text)
     return group.enter(Ended(now, replace(ending, save=False, ended_at=now)))
 

@@ -11,6 +11,7 @@ from typing import Any
 
 from api.rest.serializers.fields import copy_fields
 from keepstep import schemas
+from keepstep.common.formatting.units import join_sentences
 from keepstep.protocol.reasons import Reason
 from keepstep.protocol.report import StepTimes
 from orchestrator.jobs.model.entities import Attempt, Job, JobEvent, TrackedCheckpoint
@@ -185,7 +186,7 @@ def serialize_incident(
         schemas.Incident,
         incident,
         warnings=[serialize_event(warning) for warning in incident_warnings],
-        message="; ".join(text for text in (incident.message, doubt) if text),
+        message=join_sentences(incident.message, doubt),
         stacks={str(rank): stack for rank, stack in incident.stacks.items()},
         advice=advise_on_recovery(incident),
         cost=cost,

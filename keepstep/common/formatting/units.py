@@ -108,6 +108,11 @@ def format_names(names: Sequence[str], limit: int = 3) -> str:
     return f"{listed} and {len(names) - limit} more" if len(names) > limit else listed
 
 
+def join_sentences(*texts: str) -> str:
+    """Return the texts that are not empty, each with a capital first letter and a period."""
+    return " ".join(f"{text[0].upper()}{text[1:].removesuffix('.')}." for text in texts if text)
+
+
 def _join_units(count: int, small_per_large: int, large_unit: str, small_unit: str) -> str:
     """Return a count of small units in two units: 105 seconds become "1 min 45 s"."""
     large_count, small_count = divmod(count, small_per_large)

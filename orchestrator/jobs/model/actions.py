@@ -68,6 +68,7 @@ class JobUpdate:
     # The job has failed without saving its last steps, so the ledger books their time as lost.
     lost_steps: int = 0
     same_ranks: bool = False  # the attempt's row has these ranks already, which can take megabytes
+    same_attempt: bool = True
 
     @property
     def explanation_only(self) -> bool:
@@ -78,6 +79,7 @@ class JobUpdate:
         return (
             self.changed
             and self.job.state is JobState.PENDING
+            and self.same_attempt
             and not self.events
             and not self.actions
         )

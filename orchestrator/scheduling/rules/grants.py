@@ -82,9 +82,7 @@ def grant_nodes(
             if report is None:
                 continue
             if job_id in scheduled_job_ids or update.job.scheduling.claim is not None:
-                update = _with_claim(
-                    _with_new_nodes(update, queue_decision, now), queue_decision, now
-                )
+                update = _with_claim(_with_new_nodes(update, queue_decision), queue_decision, now)
                 changed_updates[job_id] = update
             job = update.job
             assert update.attempt is not None
@@ -157,7 +155,7 @@ def _with_claim(update: JobUpdate, queue_decision: QueueDecision, now: float) ->
     return with_claim_event(new_update, before=update.job, queue_decision=queue_decision, now=now)
 
 
-def _with_new_nodes(update: JobUpdate, queue_decision: QueueDecision, now: float) -> JobUpdate:
+def _with_new_nodes(update: JobUpdate, queue_decision: QueueDecision) -> JobUpdate:
     """Return the update with the nodes that the running job has just been given, if any."""
     job = update.job
     attempt = update.attempt
@@ -173,16 +171,13 @@ def _with_new_nodes(update: JobUpdate, queue_decision: QueueDecision, now: float
     promoted_ids = {place.node_id for place in promoted}
     cold_ids = [node_id for node_id in node_ids if node_id not in promoted_ids]
     new_places = promoted + queue_decision.schedule.pool.places(cold_ids, _next_index(job, attempt))
-    names = ", ".join(place.label for place in new_places)
-    text = f"the job was granted more nodes; warming up {names}"
-    event = JobEvent(job.id, now, str(EventReason.NODES_CHANGING), text, attempt=attempt.number)
     attempt = replace(
         attempt,
         nodes=attempt.nodes + new_places,
         reserves=tuple(place for place in attempt.reserves if place not in promoted),
         nodes_added=attempt.nodes_added + len(cold_ids),
     )
-    return replace(update, attempt=attempt, events=(*update.events, event), changed=True)
+    return replace(update, attempt=attempt, changed=True)
 
 
 def _with_reserve(job: Job, attempt: Attempt, node: NodeCapacity | None) -> Attempt:

@@ -20,7 +20,7 @@ import pytest
 from tests.cluster.conftest import EXAMPLES, ROUND_STEPS, SCRIPTS, Job, Server, wait_for
 from tests.cluster.deployed import BUCKET, STATE_DIR, Deployed
 from tests.cluster.hosts import NEEDS_HOSTS, Hosts, booted
-from tests.cluster.moving import assert_replaced, assert_undisturbed, moving, node_of, wait_event
+from tests.cluster.moving import assert_replaced, assert_undisturbed, moving, node_of
 from tests.cluster.sharding import Kill, assert_exact, kill_at_random, sharded
 
 pytestmark = [pytest.mark.cluster, pytest.mark.exhaustive, NEEDS_HOSTS]
@@ -122,10 +122,10 @@ def wait_for_spare(job: Job) -> None:
 def lose_node(job: Job, count: int, fault: Callable[[int], AbstractContextManager[object]]) -> None:
     """Apply ``fault`` to a machine of the job, as its incident number ``count``. The spare must take over."""
     wait_for_spare(job)
-    lost, granted = node_of(job, count % 2)["id"], len(job.messages("NodesChanging", "was granted"))
+    lost = node_of(job, count % 2)["id"]
     with fault(number_of(job.server, lost)):
         assert_replaced(job, count, lost)
-    wait_event(job, "NodesChanging", "was granted", granted + 1)  # the machine is back
+    wait_for("the machine is back", lambda: len(job.items("attempts")[-1]["nodes"]) == 3, 180)
 
 
 def kill_monitor(hosts: Hosts, number: int) -> None:

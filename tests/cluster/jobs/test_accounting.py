@@ -33,7 +33,7 @@ def test_five_kills_a_suspension_and_a_move(server: Server) -> None:
     server.post(f"/jobs/{job.id}/resume")
     job.wait_step(job.get()["best_step"] + 5, 120)
     server.post(f"/nodes/{node_of(job, 0)['name']}/drain", {"reason": "a test"})
-    wait_event(job, "Restoring", "training continues after")
+    wait_event(job, "Restoring")
     server.post(f"/jobs/{job.id}/cancel")
     steps = job.wait()["step"]
 

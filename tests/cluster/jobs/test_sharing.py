@@ -60,7 +60,11 @@ def test_a_project_gets_its_quota_back_and_its_victims_lose_nothing_although_the
     kill_server_once(site, "the claim", lambda: owners[0].messages("Preempting"))
     kill_server_once(site, "the victim's checkpoint", lambda: any(job.items("checkpoints") for job in borrowers[2:4]))
     owners += [submit(site, "speech", 0.02 if number else 2.0) for number in range(each - 1)]
-    kill_server_once(site, "the next victim's pause", lambda: all(job.messages("NodesChanging", ", so ranks") for job in borrowers[2:4]))
+
+    def is_giving_way(job: Job) -> bool:
+        return "giving up nodes" in job.get()["message"] or "Preempted" in job.reasons()
+
+    kill_server_once(site, "the next victim's pause", lambda: all(map(is_giving_way, borrowers[2:4])))
     wait_for("both projects have their quota", lambda: used(site)["speech"] >= 2 and used(site)["vision"] <= 2, 120)
 
     jobs = borrowers + owners

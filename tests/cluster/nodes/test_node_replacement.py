@@ -22,7 +22,7 @@ def test_the_only_job_leaves_a_bad_node(server: Server, flaw: str) -> None:
     job = moving(server, {"nodes": 2}, restart={"max_infrastructure": 1000})  # it crashes for as long as the new node warms up
     bad = node_of(job, 1)
     (job.home / "work" / f"{flaw}-1").touch()
-    wait_event(job, "NodesChanged", f"out: {bad['name']}", limit_s=240)
+    wait_event(job, "NodesChanged", f"from {bad['name']}", limit_s=240)
     assert len(job.messages("NodesChanging", "tries another node")) == 1
     assert all((incident["lost_steps"] or 0) <= ROUND_STEPS for incident in job.items("incidents"))
     finish(job)
@@ -57,7 +57,7 @@ def test_a_size_with_which_the_script_fails_is_skipped(server: Server) -> None:
     incident = job.recovered(1, 120)
     assert (incident["cause"], incident["lost_steps"], incident["restored_from"]) == ("cannot_resize", 0, "peer")
     assert [checkpoint["step"] for checkpoint in job.items("checkpoints")] == [incident["resumed_step"]]
-    assert wait_event(job, "NodesChanged", " nodes; ", 2).startswith("from 2 to 1 nodes")
+    assert wait_event(job, "NodesChanged", "Went from", 2).startswith("Went from 2 to 1 node")
     finish(job)
     job.assert_nothing_left()
 
@@ -82,7 +82,7 @@ def test_ranks_that_fail_on_a_broken_gpu_before_its_monitor_knows_move_to_anothe
     server.start_monitor(sick["name"])
     (job.home / "work" / "broken-1").touch()
     shutil.copy(Path(workers.health.__file__).parent / "recordings" / "xid-79.yaml", devices / f"{sick['name']}.yaml")
-    wait_event(job, "NodesChanged", "in: ")
+    wait_event(job, "NodesChanged", "Moved from")
     incident = job.recovered(1, 120)
     assert (incident["cause"], incident["blamed_node"], incident["restored_from"]) == ("hardware", sick["id"], "peer")
     assert (len(job.items("incidents")), job.get()["attempt"]) == (1, 1)

@@ -36,10 +36,8 @@ def test_after_a_kill_and_after_a_suspension(server: Server) -> None:
     server.post(f"/jobs/{job.id}/resume", {}).raise_for_status()
     ended = job.wait(180)
     assert (ended["state"], ended["protection"]) == ("SUCCEEDED", "none")
-    assert [warning["message"].partition(".")[0] for warning in ended["warnings"]] == [
-        "Generation 1 may have started over",
-        "Generation 2 may have started over",
-    ]
+    assert [warning["reason"] for warning in ended["warnings"]] == ["StartedOver"]
+    assert job.reasons().count("StartedOver") == 2
     assert [incident["lost_steps"] for incident in job.items("incidents")] == [None]
     ledger = server.get(f"/jobs/{job.id}/ledger")
     assert (ledger["steps"], ledger["buckets"]["repeated_steps"], ledger["buckets"]["unmeasured"] > 0) == (40, 0, True)

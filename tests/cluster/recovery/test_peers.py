@@ -63,6 +63,6 @@ def test_damaged_and_lost_memory_is_made_whole_by_the_other_node(server: Server,
     assert incident["lost_steps"] <= ROUND_STEPS
 
     assert job.wait(120)["state"] == "SUCCEEDED"
-    assert len(job.messages("Restoring", "from other nodes' memory")) == 2
+    assert len(job.messages("Recovered", "from other nodes' memory")) == 2
     assert weights(job) == uninterrupted
     job.assert_nothing_left()

@@ -32,7 +32,7 @@ def test_a_rank_that_leaves_early_with_0_is_the_culprit(server: Server) -> None:
     assert (ended["state"], ended["reason"]) == ("FAILED", "UserError")
     (incident,) = job.items("incidents")
     assert (incident["cause"], incident["class"], incident["blamed_rank"], incident["exit_code"]) == ("early_exit", "user_error", 1, 0)
-    assert "rank 1 exited with code 0" in incident["message"]
+    assert "Rank 1 exited with code 0" in incident["message"]
     assert "while rank 0 was still running" in incident["message"]
 
 

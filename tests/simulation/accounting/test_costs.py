@@ -15,7 +15,7 @@ from orchestrator.costs.rules.totals import FAILURES
 from orchestrator.costs.service.costs import CostService, JobLedger
 from orchestrator.jobs.model.states import JobState
 from tests.simulation.driver import Run
-from tests.simulation.scenarios import incidents, submit, training, trains_again, until
+from tests.simulation.scenarios import held_nodes, incidents, submit, training, trains_again, until
 from tests.simulation.scenarios import run as run  # a fixture
 from workers.contract.health import RECORDED_DRILL, GpuUsage, HealthReport, Usage
 from workers.contract.timesheet import Bucket
@@ -80,8 +80,10 @@ def test_three_attempts_add_up_without_their_gaps(run: Run) -> None:
 
 
 def test_a_spare_costs_from_the_moment_it_is_granted(run: Run) -> None:
-    job_id, _ = training(run, nodes=1, spare_nodes=1).key
-    (granted,) = (event.at for event in run.store.events(job_id, 100, None)[0] if event.reason == "NodesChanging")
+    submit(run, nodes=1, spare_nodes=1)
+    until(run, lambda: len(held_nodes(run)) == 2)
+    granted = run.clock.now()
+    run.wait(60)
     ((attempt, totals),) = ledger(run).attempts
     assert totals.cost() == pytest.approx(2 * totals.held_s - (granted - attempt.created_at))
     assert totals.cost([Bucket.SPARE]) == pytest.approx(totals.held_s - (granted - attempt.created_at))

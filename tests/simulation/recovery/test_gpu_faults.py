@@ -6,6 +6,7 @@ import signal
 
 import pytest
 
+from orchestrator.jobs.model.entities import JobEvent
 from orchestrator.jobs.model.states import JobState
 from orchestrator.nodes.model.records import NodeChange
 from orchestrator.nodes.rules.operator_requests import start_drill
@@ -92,6 +93,48 @@ def test_a_dead_gpu_is_one_incident_that_names_node_and_xid(run: Run) -> None:
     assert "XID 48" in incidents(run)[0].message
 
 
+def events_since(run: Run, at: float) -> list[JobEvent]:
+    events, _ = run.store.events(run.jobs[0], 1000, None)
+    return [event for event in events if event.at >= at and event.reason != "CheckpointCommitted"]
+
+
+@pytest.mark.parametrize("spare_nodes", [0, 1])
+def test_a_dead_gpu_gives_three_short_events(run: Run, spare_nodes: int) -> None:
+    training_on_gpus(run, spare_nodes=spare_nodes)
+    failed_at = run.clock.now()
+    gpu_dies(run, "node1")
+    trains_again(run)
+    run.wait(SOON_S)
+    events = events_since(run, failed_at)
+    assert [event.reason for event in events] == ["Failure", "NodesChanged", "Recovered"]
+    assert "node1" in events[0].message
+    assert "XID 48" in events[0].message
+    assert sum(len(event.message.split()) for event in events) <= 60
+
+
+@with_nodes(3)
+def test_a_dead_gpu_without_a_free_node_gives_three_events(run: Run) -> None:
+    training_on_gpus(run)
+    run.cluster.down.add("node2")
+    run.wait(SOON_S)
+    failed_at = run.clock.now()
+    gpu_dies(run, "node1")
+    until(run, lambda: job(run).reason == "WaitingForNodes")
+    run.cluster.down.clear()
+    trains_again(run)
+    events = events_since(run, failed_at)
+    assert [event.reason for event in events] == ["Failure", "WaitingForNodes", "Recovered"]
+
+
+def test_a_kill_gives_two_events(run: Run) -> None:
+    group = training_on_gpus(run)
+    failed_at = run.clock.now()
+    group.ranks[0].end(failed_at, signal=signal.SIGKILL)
+    trains_again(run)
+    run.wait(SOON_S)
+    assert [event.reason for event in events_since(run, failed_at)] == ["Failure", "Recovered"]
+
+
 def test_a_fatal_xid_ends_a_hang_at_once(run: Run) -> None:
     for rank in training_on_gpus(run, spare_nodes=1).ranks:
         rank.hung = rank.spins = True
@@ -157,7 +200,7 @@ def test_without_a_free_node_the_job_says_what_it_waits_for(run: Run) -> None:
     training_on_gpus(run)
     gpu_dies(run, "node1")
     assert run.wait(SOON_S, lambda: "waiting for a free node" in job(run).message)
-    assert incidents(run)[0].message.endswith("the job needs another node")
+    assert incidents(run)[0].action == "replace_node"
 
 
 def test_steps_that_follow_an_xid_count_as_lost(run: Run) -> None:

@@ -112,7 +112,7 @@ def test_a_job_may_roll_back_on_metrics_that_stay_non_finite(seen: GroupObservat
     if reason == "non_finite":
         incident = decision.group.history.incidents[-1]
         assert (incident.cause, incident.kind, incident.blamed_rank) == ("non_finite", FailureClass.UNKNOWN, 1)
-        assert "rank 1 has reported NaN or infinite values of loss since step 38" in incident.message
+        assert "1 has reported NaN or infinite values of loss since step 38" in incident.message
 
 
 DONE = {"phase": RankPhase.DONE}
@@ -159,7 +159,7 @@ def test_a_script_without_steps_is_relaunched_not_recovered() -> None:
     before = group(Training(NOW - 10), reports_steps=False, recovery=recovery(last_step=None))
     after = decide_group(before, ranks_seen(silent(0, started_at=NOW - 0.5), silent(1, started_at=NOW - 0.5)), NOW)
     (event,) = [e for e in after.group.event_log.events if e.reason == "Recovered"]
-    assert "relaunched in 0.500 s; the script reports no steps" in event.message
+    assert event.message == "Restarted after 500 ms."
 
 
 @pytest.mark.parametrize(("reached", "warned"), [(None, True), (40, True), (41, False)])

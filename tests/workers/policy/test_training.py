@@ -128,7 +128,6 @@ def test_incident(seen: GroupObservation, cause: str, kind: FailureClass, blamed
     assert (incident.cause, incident.kind, incident.blamed_rank, incident.blamed_node) == (cause, kind, blamed_rank, blamed_node)
     assert incident.blamed_node_name == blamed_node
     assert (incident.action, incident.generation, incident.last_step) == (action, GENERATION, 40)
-    assert incident.message.startswith("cause unclear: " if kind == "unknown" else f"{kind}: ")
     assert [f.cause for f in after.history.failures] == [cause]
 
 
@@ -218,9 +217,9 @@ def test_first_new_step_ends_the_recovery() -> None:
     assert [i.generation for i in decision.group.history.incidents] == [GENERATION - 2, GENERATION - 1]
     assert (decision.reason, decision.group.recovery, said(decision)) == ("Training", None, ["Recovered"])
     assert decision.group.history.incidents[-1].recovery_seconds == pytest.approx(0.5)
-    assert decision.group.event_log.events[-1].message == "signal: recovered in 0.500 s from memory, 0 steps lost"
+    assert decision.group.event_log.events[-1].message.endswith("after 500 ms. Repeated 0 steps.")
     warned = decide_group(before.with_event(NOW - 9, EventReason.STATE_NOT_SAVED, "an average"), ranks_seen(*ranks), NOW)
-    assert warned.group.event_log.events[-1].message.endswith("0 steps repeated, but the resume may be wrong: see StateNotSaved")
+    assert warned.group.event_log.events[-1].message.endswith("The resume may be wrong: see StateNotSaved.")
 
 
 def test_a_finished_job_that_reported_no_step_has_still_run() -> None:

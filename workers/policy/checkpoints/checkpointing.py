@@ -384,7 +384,7 @@ def _apply_failed_save(group: Group, task: SaveCheckpoint, failed: TaskFailed, n
             group = group.with_state(
                 failed_writes=failed_writes, problem=None if may_retry else text
             )
-    return group.with_event(now, EventReason.CHECKPOINT_FAILED, text)
+    return group if failed.unwanted else group.with_event(now, EventReason.CHECKPOINT_FAILED, text)
 
 
 def _with_checkpointing(group: Group, **changes: Any) -> Group:

@@ -14,6 +14,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from typing import Any
 
+from keepstep.common.formatting.units import format_duration, format_quantity, join_sentences
 from keepstep.protocol.reasons import EventReason
 from keepstep.protocol.report import Source
 from keepstep.protocol.verification import Verification
@@ -25,6 +26,12 @@ from workers.policy.model.causes import OUTAGE_CAUSES, FailureCause
 from workers.policy.model.group import KEPT_INCIDENTS, Group
 from workers.policy.model.group_state import RecoveryProgress
 from workers.policy.model.observation import GroupObservation
+
+_SOURCES = {
+    Source.MEMORY: "from memory",
+    Source.PEER: "from other nodes' memory",
+    Source.STORAGE: "from a checkpoint",
+}
 
 
 def put_incident(group: Group, incident: Incident) -> Group:
@@ -81,7 +88,7 @@ def new_incident(group: Group, verdict: FailureVerdict, node: str | None, now: f
     at = verdict.at or now
     blamed = group.report_of(verdict.rank)
     role = f", in role {blamed.role}" if blamed and blamed.role else ""
-    where = f"{role}, on node {blamed.place.label}" if blamed else ""
+    where = f"{role}, on node {blamed.place.label}" if blamed and not verdict.node else ""
     faults = group.membership.fault_by_index
     sick = {place.node_id for place in group.spec.nodes if place.index in faults}
     is_replaced = verdict.cause == FailureCause.NODE_LOST or node in sick
@@ -233,31 +240,34 @@ def describe_doubt(reasons: Iterable[str]) -> str:
     return f"the resume may be wrong: see {names}" if names else ""
 
 
-def describe_lost_steps(group: Group, steps: int, differs: bool = False) -> str:
-    """Return in words what a restart has cost that repeats ``steps`` steps.
+def describe_resume(step: int | None, source: Source) -> str:
+    """Return where training has continued. ``step`` is None if the script saves by itself."""
+    if step is None:
+        return "restarted"
+    return "started over" if source is Source.NONE else f"resumed at step {step} {_SOURCES[source]}"
 
-    The restart may have lost more than these steps, and the text then says so. That is the case if
-    warnings cast doubt on the job's resumes (``event_log.doubts``), or if ``differs`` says that
-    this resume has not matched the original run.
+
+def describe_recovery(
+    outage: Sequence[Incident], verification: Verification | None, doubts: Sequence[str] = ()
+) -> str:
+    """Return how the job has recovered from closed incidents, oldest first, and what that has cost.
+
+    ``doubts`` are the reasons of the warnings that put every resume in doubt.
     """
-    count = f"{steps} step{'' if steps == 1 else 's'}"
-    doubts = (
-        (EventReason.RESUME_DIFFERS, *group.event_log.doubts) if differs else group.event_log.doubts
-    )
-    return f"{count} repeated, but {describe_doubt(doubts)}" if doubts else f"{count} lost"
-
-
-def _describe_cost(group: Group, incident: Incident) -> str:
-    """Return the end of a recovery's message: the lost steps, and the verdict on the resume."""
-    if incident.lost_steps is None:
-        return ""
-    verification = group.resumes[-1].verification if group.resumes else None
-    differs = verification is Verification.DIFFERS
-    at_least = "at least " if incident.at_least else ""
-    text = f", {at_least}{describe_lost_steps(group, incident.lost_steps, differs)}"
-    if differs or not group.resumes or incident.restored_from is Source.NONE:
-        return text
-    return f"{text}; verification: {verification or 'none yet'}"
+    last = outage[-1]
+    at_least = "at least " if any(each.at_least for each in outage) else ""
+    duration = format_duration((last.recovery_seconds or 0.0) + max(0.0, last.at - outage[0].at))
+    step = None if last.lost_steps is None else last.resumed_step
+    resume = f"{describe_resume(step, last.restored_from)} after {at_least}{duration}"
+    if last.lost_steps is None:
+        return join_sentences(resume)
+    lost_steps = sum(each.lost_steps or 0 for each in outage)
+    cost = f"repeated {at_least}{format_quantity(lost_steps, 'step')}"
+    if verification is Verification.DIFFERS:
+        doubts = (EventReason.RESUME_DIFFERS, *doubts)
+    elif verification and verification.has_passed:
+        cost += "; the checked step matched"
+    return join_sentences(resume, cost, describe_doubt(doubts))
 
 
 def close_incident(incident: Incident, at: float) -> Incident:
@@ -309,7 +319,9 @@ def mark_training(group: Group, ranks: tuple[RankReport, ...], now: float) -> Gr
     group, incident = _close_open_incidents(group, ranks, now)
     if incident is not None:
         earlier = [each for each in outage if each.key != incident.key]
-        group = _report_recovery(group, _sum_outage(incident, earlier), now)
+        verification = group.resumes[-1].verification if group.resumes else None
+        text = describe_recovery([*earlier, incident], verification, group.event_log.doubts)
+        group = group.with_event(now, EventReason.RECOVERED, text)
     # Record what this training shows about resizing:
     # - ``elastic``: the script allows another number of ranks, once all ranks have said so.
     # - ``last_trained_size``: None means that the current nodes have trained.
@@ -321,48 +333,6 @@ def mark_training(group: Group, ranks: tuple[RankReport, ...], now: float) -> Gr
         failed_sizes=frozenset() if has_full_size else group.membership.failed_sizes,
     )
     return group.with_generation(has_progressed=True)
-
-
-def _report_recovery(group: Group, incident: Incident, now: float) -> Group:
-    """Add the event that says how the job has recovered, and what that has cost."""
-    message = (
-        f"{incident.cause}: {_describe_recovery(group, incident)}{_describe_cost(group, incident)}"
-    )
-    return group.with_event(now, EventReason.RECOVERED, message, incident.blamed_rank)
-
-
-def _sum_outage(incident: Incident, earlier: Sequence[Incident]) -> Incident:
-    """Return a closed incident with the lost steps and time of the ``earlier`` ones added."""
-    if not earlier or incident.lost_steps is None or incident.recovery_seconds is None:
-        return incident
-    return replace(
-        incident,
-        lost_steps=incident.lost_steps + sum(i.lost_steps or 0 for i in earlier),
-        recovery_seconds=incident.recovery_seconds + max(0.0, incident.at - earlier[0].at),
-        at_least=incident.at_least or any(i.at_least for i in earlier),
-    )
-
-
-def name_source(source: Source) -> str:
-    return "the start" if source is Source.NONE else source
-
-
-def _describe_recovery(group: Group, incident: Incident) -> str:
-    """Return in words how long the recovery took and where it resumed, as far as that is known."""
-    if "first_step" in incident.phases_ms:  # all ranks have made a new step
-        at_least = "at least " if incident.at_least else ""
-        duration = f"{at_least}{incident.recovery_seconds:.3f} s"
-        if not group.progress.reports_steps:
-            return f"the script trains again after {duration}"
-        return f"recovered in {duration} from {name_source(incident.restored_from)}"
-    if group.expects_steps or group.progress.counted_step is not None:
-        reason = "the script has made no new step"
-    else:
-        reason = "the script reports no steps"
-    return (
-        f"relaunched in {incident.recovery_seconds:.3f} s; "
-        f"{reason}, so KeepStep cannot tell when training continued"
-    )
 
 
 def _close_open_incidents(

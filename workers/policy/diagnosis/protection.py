@@ -92,12 +92,11 @@ def warn_if_started_over(group: Group, reached_step: int | None, now: float) -> 
     report = group.protection.report
     if rank.restored == 0:
         text = (
-            f"Generation {group.generation.number} started over, "
-            f"so the job lost {format_steps(reached_step, None)}. "
+            f"The job started over, and lost {format_steps(reached_step, None)}. "
             "To have a checkpoint sooner, set `checkpoint.every_steps`"
         )
     elif rank.restored is None and report and report.level is ProtectionLevel.NONE:
-        text = f"Generation {group.generation.number} may have started over. {ADD_RESUME}"
+        text = f"The job may have started over. {ADD_RESUME}"
     else:
         return group
     return group.with_event(now, EventReason.STARTED_OVER, text)

@@ -97,7 +97,7 @@ class FailureVerdict:
     drill: str | None = None
     stacks: dict[int, str] = field(default_factory=dict)
     advice: str = ""  # more facts, and the setting to change
-    node: str | None = None  # the node to blame, if no rank is
+    node: str | None = None  # the node to blame, if ``evidence`` names it
     is_unwitnessed: bool = False  # no agent is left that knows how far the ranks came
 
     @property

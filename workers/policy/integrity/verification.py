@@ -186,9 +186,9 @@ def _describe_verdict(group: Group, merged: MergedVerdict) -> str:
 
 
 def _record_verdict(group: Group, now: float, verification: Verification, detail: str) -> Group:
-    """Store the verdict on the newest resume, and add an event.
+    """Store the verdict on the newest resume.
 
-    If the resume differs, retention keeps the last checkpoint from before it.
+    If the resume differs, it gets a warning, and retention keeps the last checkpoint before it.
     """
     *earlier, resume = group.resumes
     group = replace(
@@ -196,9 +196,7 @@ def _record_verdict(group: Group, now: float, verification: Verification, detail
         resumes=(*earlier, replace(resume, verification=verification, verification_detail=detail)),
     )
     if verification is not Verification.DIFFERS:
-        has_passed = verification.has_passed
-        reason = EventReason.RESUME_VERIFIED if has_passed else EventReason.RESUME_UNVERIFIED
-        return group.with_event(now, reason, detail, generation=resume.generation)
+        return group
     if group.restore is not None:
         group = keep_good_checkpoint(group, group.restore.step)
     is_trainer = group.protection.is_unasked or group.spec.framework in _TRAINERS

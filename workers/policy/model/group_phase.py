@@ -120,7 +120,7 @@ def _describe_training(group: Group) -> str:
         return "storing the outputs; all ranks exited with code 0"
     size = len(group.spec.nodes)
     full_size = group.spec.resources.nodes
-    text = f"generation {group.generation.number} is training"
+    text = "training"
     if size < full_size:
         text += f" on {size} of {full_size} nodes"
     # The group was asked to give up nodes, and has not refused.

@@ -97,12 +97,15 @@ def blame_fault(
     blamed = group.report_of(symptom.rank) if symptom else None
     if symptom is None or blamed is None or blamed.node_index != place.index:
         return verdict
+    if group.membership.fault_by_index[place.index].is_fatal:  # it explains any symptom
+        symptom = replace(symptom, evidence=text, advice="", node=place.node_id)
+    else:
+        symptom = replace(symptom, advice=text)
     return replace(
         symptom,
         kind=verdict.kind,
         cause=verdict.cause,
         signature=verdict.signature,
-        advice=text,
         drill=symptom.drill or verdict.drill,
     )
 

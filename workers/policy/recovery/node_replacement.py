@@ -12,6 +12,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import replace
 
+from keepstep.common.formatting.units import format_quantity, join_sentences
 from keepstep.protocol.reasons import EventReason, Reason
 from workers.contract.messages import FailureClass, FollowUp, NodePlace
 from workers.policy.checkpoints.final_checkpoint import find_unsaved_step, is_worth_saving
@@ -72,8 +73,7 @@ def blame_unusable_nodes(
     if explained is not group:
         return explained
     if group.has_never_trained or len(lost) == len(group.members):
-        text = f"{evidence}, so the job needs other nodes"
-        return lose_with_incident(group, now, verdict, verdict.node, Reason.NODE_LOST, text)
+        return lose_with_incident(group, now, verdict, verdict.node, Reason.NODE_LOST, evidence)
     return handle_failure(group, now, verdict) if group.recovery is None else None
 
 
@@ -82,7 +82,8 @@ def _name_faults(group: Group, places: Iterable[NodePlace]) -> Group:
     if group.recovery is None:
         return group
     incident = group.recovery.incident
-    new_faults = [text for text in describe_faults(group, places) if text not in incident.message]
+    known = incident.evidence + incident.hint
+    new_faults = [text for text in describe_faults(group, places) if text not in known]
     if not new_faults:
         return group
     return amend_incident(group, hint="; ".join(filter(None, (incident.hint, *new_faults))))
@@ -208,12 +209,13 @@ def _activate_nodes(group: Group, chosen: ActiveNodes, now: float) -> Group:
     staying = set(before) & set(chosen)
     outgoing = [place for place in before if place not in staying]
     incoming = [place for place in chosen if place not in staying]
-    changes = (("out", outgoing), ("in", incoming))
-    text = "; ".join(f"{word}: {_join_labels(places)}" for word, places in changes if places)
     action = FollowUp.REPLACE
+    text = f"moved from {_join_labels(outgoing)} to {_join_labels(incoming)}"
     if len(chosen) != len(before):
         action = FollowUp.RESIZE
-        text = f"from {len(before)} to {len(chosen)} nodes; {text}"
+        changes = (("without", outgoing), ("with", incoming))
+        names = ", ".join(f"{word} {_join_labels(places)}" for word, places in changes if places)
+        text = f"went from {len(before)} to {format_quantity(len(chosen), 'node')}, {names}"
     if group.recovery is not None:
         group = amend_incident(_name_faults(group, outgoing), action=action, action_reason=text)
     # With an object store, the script's files lie on each node's disk until they are uploaded.
@@ -230,7 +232,7 @@ def _activate_nodes(group: Group, chosen: ActiveNodes, now: float) -> Group:
     )
     # The new nodes get a fresh start, so forget failed fetches.
     group = replace(group, spec=replace(group.spec, nodes=chosen), unfetchable_steps=())
-    return group.with_event(now, EventReason.NODES_CHANGED, text)
+    return group.with_event(now, EventReason.NODES_CHANGED, join_sentences(text))
 
 
 def _join_labels(places: list[NodePlace]) -> str:

@@ -345,7 +345,6 @@ def lose_with_incident(
     """
     if group.recovery is None:
         group, _ = charge_failure(group, now, verdict)
-        group = put_incident(
-            group, replace(new_incident(group, verdict, node, now), action=FollowUp.RELAUNCH)
-        )
+        incident = replace(new_incident(group, verdict, node, now), action=FollowUp.RELAUNCH)
+        group = put_incident(group, incident).with_event(now, EventReason.FAILURE, incident.message)
     return lose_attempt(group, reason, message)

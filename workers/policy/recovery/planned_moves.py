@@ -48,8 +48,6 @@ def plan_move(
     if chosen is None or must_wait:
         return group, None
     step = choose_future_step(ranks) if _can_pause(ranks) else None
-    how = "ranks get SIGTERM" if step is None else f"ranks pause after step {step}"
-    group = group.with_event(now, EventReason.NODES_CHANGING, f"{_explain_move(group)}, so {how}")
     is_shrinking = 0 < len(chosen) < len(group.spec.nodes)
     needs_storage = is_shrinking or (bool(chosen) and lacks_snapshot_memory(observation))
     return group, Terminating(now) if step is None else Pausing(now, step, save=needs_storage)
@@ -62,15 +60,6 @@ def _have_repeated_for_long(group: Group, ranks: Iterable[RankReport]) -> bool:
         for rank in ranks
         if rank.step
     )
-
-
-def _explain_move(group: Group) -> str:
-    membership = group.membership
-    if membership.vacate is not None and not membership.vacate_refusal:
-        return membership.vacate.why
-    if membership.short_of_nodes_since is not None:
-        return "a node is being drained"
-    return "more nodes are ready"
 
 
 def _can_pause(ranks: Iterable[RankReport]) -> bool:

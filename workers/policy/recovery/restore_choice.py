@@ -11,11 +11,12 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 
+from keepstep.common.formatting.units import format_quantity, join_sentences
 from keepstep.protocol.reasons import EventReason, Reason
 from keepstep.protocol.report import Source
 from workers.contract.agent_messages import CatalogEntry, RestoreOrder, RestoreRejection
 from workers.contract.messages import Outcome
-from workers.policy.diagnosis.incidents import count_lost_steps, describe_lost_steps, name_source
+from workers.policy.diagnosis.incidents import count_lost_steps, describe_doubt, describe_resume
 from workers.policy.endings import lose_attempt
 from workers.policy.integrity.rollback import drop_abandoned, record_rollback_target
 from workers.policy.integrity.step_replay import choose_older_step, warn_of_skipped_code
@@ -27,7 +28,6 @@ from workers.policy.model.actions import (
     StageCheckpoint,
     StopRanks,
 )
-from workers.policy.model.causes import FailureCause
 from workers.policy.model.group import Group, Stop, Transition, wait
 from workers.policy.model.group_state import Generation
 from workers.policy.model.observation import (
@@ -185,12 +185,6 @@ def _start_from_zero(
             "Put it back and retry the job, or submit a new one"
         )
         return _fail(group, Reason.NO_VALID_CHECKPOINT, message)
-    if group.progress.best_step and not group.is_rolling_back:
-        text = (
-            f"there is no snapshot or checkpoint yet, so {group.progress.best_step} steps are "
-            "repeated"
-        )
-        group = group.with_event(now, EventReason.RESTORING, text)
     return _launch_from(group, observation, now, RestoreOrder(Source.NONE, step=0))
 
 
@@ -298,9 +292,9 @@ def _launch_from(
     group = report_lost_state(group, observation, now, restore)
     group = record_rollback_target(group, restore, now)
     group = count_lost_steps(group, restore)
-    text = _describe_resume(group, restore)
-    if text is not None:
-        group = group.with_event(now, EventReason.RESTORING, text)
+    # After a failure, the event of the recovery says where training has continued.
+    if group.recovery is None and not group.has_never_trained:
+        group = group.with_event(now, EventReason.RESTORING, _describe_move(group, restore))
     group = replace(
         group,
         # The job has claimed its folder in storage by now, as part of listing the checkpoints.
@@ -313,25 +307,13 @@ def _launch_from(
     return Launch(group if restore.pending else mark_state_ready(group))
 
 
-def _describe_resume(group: Group, restore: RestoreOrder) -> str | None:
-    """Return the text of an event about the restored state, if one is needed."""
-    recovery = group.recovery
-    # Most recoveries need no event here, because their incident says where they resumed. But
-    # leaving a sick node counts as a planned move to other nodes, which does get an event.
-    is_planned = recovery is None or recovery.incident.cause == FailureCause.SICK_NODE
-    if is_planned and not group.has_never_trained:
-        return _describe_move(group, restore)
-    if recovery is None and restore.source == Source.STORAGE:
-        return f"resuming from the checkpoint of step {restore.step}"
-    return None
-
-
 def _describe_move(group: Group, restore: RestoreOrder) -> str:
     """Return where training continues after a planned move, and how many steps that costs."""
     if group.progress.best_step is None:
         return "the script starts again, and continues from whatever it saved itself"
     lost_steps = max(0, group.progress.best_step - restore.step)
-    return (
-        f"training continues after step {restore.step}, "
-        f"from {name_source(restore.source)}; {describe_lost_steps(group, lost_steps)}"
+    return join_sentences(
+        describe_resume(restore.step, restore.source),
+        f"repeated {format_quantity(lost_steps, 'step')}",
+        describe_doubt(group.event_log.doubts),
     )

@@ -128,21 +128,15 @@ def mark_state_ready(group: Group) -> Group:
 
 
 def _report_source(group: Group, restore: RestoreOrder, from_peers: bool, now: float) -> Group:
-    """Add an event if parts of the state came from other nodes, and correct its recorded source.
+    """Add an event if a node had to replace a damaged snapshot, and correct the recorded source.
 
     ``from_peers``: some node has fetched parts from another. Unless ``restore.source`` is PEER, the
     plan was to use each node's own memory, so that node must have found its snapshot damaged.
     """
-    if restore.source is Source.PEER:  # the fetch from other nodes was planned
-        return group.with_event(
-            now,
-            EventReason.RESTORING,
-            f"restored missing parts of step {restore.step} from other nodes' memory",
-        )
-    if not from_peers:
+    if restore.source is Source.PEER or not from_peers:
         return group
     if group.recovery is not None and group.recovery.incident.restored_from is Source.MEMORY:
         group = amend_incident(group, restored_from=Source.PEER)
     text = f"replaced damaged parts of step {restore.step} from other nodes' memory"
     group = replace(group, restore=replace(restore, source=Source.PEER))
-    return group.with_event(now, EventReason.RESTORING, text)
+    return group.with_event(now, EventReason.STATE_UNUSABLE, text)

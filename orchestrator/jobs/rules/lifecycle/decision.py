@@ -1,7 +1,7 @@
 """Collects the changes that make up one decision about one job. PURE.
 
 Invariants: jobs and attempts follow the transitions in ``states``; every change of state or reason
-is recorded as an event.
+is recorded as an event, apart from the steps of a recovery.
 """
 
 from __future__ import annotations
@@ -28,6 +28,8 @@ from orchestrator.jobs.model.states import (
 from orchestrator.jobs.model.stops import Stop
 from orchestrator.jobs.rules.lifecycle.group_spec import StorageLayout
 from workers.contract.messages import CheckpointCheck, CheckpointRecord, GroupReport, Incident
+
+_ON_THE_WAY = (Reason.PLACED, Reason.PREPARING, Reason.WARMING, Reason.LAUNCHED, Reason.TRAINING)
 
 
 @dataclass(frozen=True)
@@ -98,7 +100,8 @@ class JobDecision:
             raise AssertionError(
                 f"{self.job.id}: {old} must not become {state} ({reason}: {message})"
             )
-        if (self.job.state, self.job.reason) != (state, str(reason)):
+        is_new = (self.job.state, self.job.reason) != (state, str(reason))
+        if is_new and not self._is_recovery_step(reason):
             self.add_event(str(reason), message)
         self.job = _replace_if_changed(
             self.job,
@@ -108,6 +111,14 @@ class JobDecision:
             message_source=self._find_source(message),
             **facts,
         )
+
+    def _is_recovery_step(self, reason: Reason | str) -> bool:
+        """Return whether the events of a failure, a move or a wait already cover this change."""
+        if reason in (Reason.RECOVERING, Reason.GROUP_LOST):
+            return True
+        old = self._old_job
+        is_starting = reason in _ON_THE_WAY
+        return is_starting and (old.reason == Reason.RECOVERING or bool(old.open_incidents))
 
     def set_attempt_state(self, state: AttemptState, **facts: Any) -> None:
         """Set the attempt's state, which may stay the same, and its other fields in ``facts``."""
@@ -209,6 +220,7 @@ class JobDecision:
             actions=tuple(self._actions),
             changed=changed,
             same_ranks=same_ranks,
+            same_attempt=new == old,
         )
 
 

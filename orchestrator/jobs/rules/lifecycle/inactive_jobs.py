@@ -66,10 +66,11 @@ def place_job(
     close_suspension(decision)
     decision.update_job(scheduling=replace(job.scheduling, claim=None))
     names = ", ".join(node.label for node in placement.nodes)
+    origin = f", from the checkpoint of step {job.stored_step}" if job.stored_step else ""
     decision.set_job_state(
         JobState.STARTING,
         Reason.PLACED,
-        f"starting attempt {new_attempt.number} on {names}",
+        f"starting on {names}{origin}",
         attempt=new_attempt.number,
     )
     decision.add_action(plan_group_creation(decision.job, new_attempt, layout))

@@ -58,6 +58,7 @@ def lose_attempt(
     if not reported and not continues_outage:
         incident = _build_incident(decision, reason, message, at)
         decision.record(incidents=(incident,))
+        decision.add_event(EventReason.FAILURE, incident.message)
         failure = Failure(
             at=at,
             kind=incident.kind,
@@ -123,10 +124,9 @@ def relaunch_job(decision: JobDecision) -> None:
     job = decision.job
     attempt = decision.attempt
     pause_s = relaunch_delay_s(job, attempt, decision.now)
-    cause = f"attempt {attempt.number}: {attempt.message}"
     if not pause_s:
         decision.set_job_state(
-            JobState.PENDING, Reason.GROUP_LOST, f"waiting to be placed again; {cause}"
+            JobState.PENDING, Reason.GROUP_LOST, f"waiting for nodes: {attempt.message}"
         )
     elif job.spec.trial is not None:
         text = (
@@ -137,8 +137,8 @@ def relaunch_job(decision: JobDecision) -> None:
         retry_at = decision.now + pause_s
         when = f"{datetime.fromtimestamp(retry_at, UTC):%b %-d at %H:%M:%S} UTC"
         text = (
-            f"waiting without nodes for a fault to end; {cause}. The next try is on {when}. "
-            f"To try now, run `keepstep resume {job.id}`"
+            f"waiting without nodes for a fault to end: {attempt.message}. "
+            f"The next try is on {when}. To try now, run `keepstep resume {job.id}`"
         )
         decision.set_job_state(
             JobState.PENDING,
@@ -146,6 +146,7 @@ def relaunch_job(decision: JobDecision) -> None:
             text,
             scheduling=replace(job.scheduling, retry_at=retry_at),
         )
+        decision.add_event(Reason.GROUP_LOST, text)
         decision.decide_again_at(retry_at)
 
 
@@ -256,7 +257,7 @@ def record_loss_while_leaving(decision: JobDecision, report: GroupReport | None)
     # If no agent is left that saw the ranks end, the figures are only lower bounds.
     are_all_lost = not lost_indexes or len(lost_indexes) == len(places)
     incident = replace(incident, recovered_at=decision.now, at_least=are_all_lost)
-    incident = mark_unverified(incident, "The job's events have the verification of its next start")
+    incident = mark_unverified(incident, "The job did not train on at once")
     decision.record(incidents=(incident,))
     decision.add_event(EventReason.FAILURE, incident.message)
     decision.update_job(scheduling=replace(decision.job.scheduling, loss_while_leaving=incident))

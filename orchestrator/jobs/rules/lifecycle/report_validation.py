@@ -56,8 +56,6 @@ EVENT_REASONS = NOTE_REASONS | {
     Reason.NON_FINITE,
     Reason.STORAGE_UNAVAILABLE,
     EventReason.RESUME_DIFFERS,
-    EventReason.RESUME_UNVERIFIED,
-    EventReason.RESUME_VERIFIED,
     EventReason.DIVERGED,
     EventReason.REPLICAS_DIFFER,
 }

@@ -37,6 +37,7 @@ from workers.contract.messages import (
 )
 from workers.policy.diagnosis.incidents import (
     close_incident,
+    describe_recovery,
     resume_outage,
     with_lost_steps,
 )
@@ -414,8 +415,11 @@ def _close_earlier_incidents(
     ]
     if not earlier:
         return
-    closed = (_close_earlier_incident(incident, report, recovered_at) for incident in earlier)
+    closed = [_close_earlier_incident(incident, report, recovered_at) for incident in earlier]
     record_incidents(decision, report, closed)
+    if all(event.reason != EventReason.RECOVERED for event in report.events):
+        verification = report.resumes[0].verification if report.resumes else None
+        decision.add_event(EventReason.RECOVERED, describe_recovery(closed, verification))
     still_open = tuple(
         incident for incident in decision.job.open_incidents if incident.attempt >= report.attempt
     )

@@ -55,8 +55,7 @@ def test_a_lost_attempt_says_what_follows() -> None:
     lost = decide_group(failed, look(status(0), AgentObservation(1, status(1), NOW, died=True, node_lost=True)), NOW + 1).group
     (incident,) = lost.history.incidents
     assert incident.action == "relaunch"
-    assert "restart in place" not in incident.message
-    assert "another attempt follows" in incident.message
+    assert incident.message == "Node n1 left the cluster. The job goes back to the queue."
 
 
 def test_a_node_that_is_lost_while_nothing_ran_has_an_incident_too() -> None:
@@ -75,6 +74,6 @@ def test_a_launch_that_never_gives_all_ranks_fails_in_time() -> None:
     assert not any(isinstance(a, LaunchGeneration) for a in decision.actions)
 
 
-def test_one_line_says_class_rank_node_evidence_and_what_follows() -> None:
+def test_one_line_says_rank_node_evidence_and_what_follows() -> None:
     after = decide_group(group(Training(NOW - 10), has_progressed=True), ranks_seen(rank(0), KILLED), NOW).group
-    assert after.history.incidents[-1].message == "infrastructure: rank 1 was killed by SIGKILL, on node n1; all ranks restart in place"
+    assert after.history.incidents[-1].message == "Rank 1 was killed by SIGKILL, on node n1. The ranks restart."

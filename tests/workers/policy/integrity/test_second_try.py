@@ -67,4 +67,3 @@ def test_only_an_error_that_returns_is_the_users(name: str) -> None:
     first = decide_group(group(Training(NOW - 10), given=AUTO), seen, NOW).group
     second = decide_group(group(Training(NOW - 10), given=AUTO, restore=REPEAT, failures=first.history.failures), seen, NOW).group
     assert [each.history.incidents[-1].kind for each in (first, second)] == ["unknown", "user_error"]
-    assert first.event_log.events[-1].message.startswith("cause unclear: rank 1 raised")

@@ -150,7 +150,7 @@ def test_a_broken_link_between_responding_nodes_names_both_and_blames_none() -> 
     failed = decide_group(trained(Training(NOW - 10), ()), seen, NOW).group
     (incident,) = failed.history.incidents
     assert (incident.cause, incident.blamed_node) == ("network", None)
-    assert "node n0 at 10.0.0.0 cannot reach its neighbor at 10.0.0.1" in incident.message
+    assert "n0 at 10.0.0.0 cannot reach its neighbor at 10.0.0.1" in incident.message
     assert decide_group(failed, seen, NOW).reason == "WaitingForNetwork"
     apart = decide_group(failed, look(witness(10), witness(10, 1)), NOW).group
     assert (apart.state, apart.history.incidents) == (Gathering(NOW, Need.NODES), (incident,))
@@ -306,11 +306,12 @@ def test_an_old_spare_may_restart_its_launcher() -> None:
     assert (said(restarted), said(decide_group(restarted.group, cold, NOW + 4201))) == ([], ["NodesChanging"])
 
 
-@pytest.mark.parametrize(("texts", "events"), [([], ["NodesChanging"]), ([""], []), ([COPIES_BLOCK], ["NodesChanging"])])
-def test_a_job_grows_only_if_it_can_take_a_snapshot(texts: list[str], events: list[str]) -> None:
+@pytest.mark.parametrize(("texts", "trains_on"), [([], False), ([""], True), ([COPIES_BLOCK], False)])
+def test_a_job_grows_only_if_it_can_take_a_snapshot(texts: list[str], trains_on: bool) -> None:
     notes = tuple((0, EventReason.SNAPSHOTS_DEGRADED, text) for text in texts)
     before = trained(Training(NOW - 10), membership={"elastic": True}, given=replace(spec(2, min_nodes=1), nodes=tuple(PLACES[:1])))
-    assert said(decide_group(before, look(status(0, rank(0), notes=notes), inactive_agents=(SPARE,)), NOW)) == events
+    after = decide_group(before, look(status(0, rank(0), notes=notes), inactive_agents=(SPARE,)), NOW).group
+    assert isinstance(after.state, Training) is trains_on
 
 
 @pytest.mark.parametrize(("membership", "outcome", "cause"), [(SICK, None, "sick_node"), (DRAIN, Outcome.FAILED, "exception")])

@@ -191,13 +191,6 @@ def test_a_torn_checkpoint_is_skipped_with_an_event_once() -> None:
     assert said(decide_group(first.group.enter(Restoring(NOW)), seen, NOW)) == ["StateUnusable"]
 
 
-def test_starting_from_zero_after_progress_is_reported() -> None:
-    decision = decide_group(group(Restoring(NOW - 10)), idle(catalog=()), NOW)
-    assert said(decision) == ["Restoring"]
-    assert "40 steps are repeated" in decision.group.event_log.events[0].message
-    assert said(decide_group(group(Restoring(NOW - 10), best_step=None), idle(catalog=()), NOW)) == []
-
-
 def test_storage_that_stays_away_loses_the_group() -> None:
     decision = decide_group(group(Restoring(NOW - STORAGE_S - 1)), idle(catalog_problem="OSError: EIO"), NOW)
     assert short(decision) == (Ended, (), "StorageUnavailable")

@@ -107,7 +107,7 @@ def test_leaving_nodes_stay_until_all_nodes_are_done() -> None:
     assert (after.membership.leaving, after.membership.retired, after.unfetchable_steps) == ((), (LEAVES,), ())
 
 
-@pytest.mark.parametrize(("from_peers", "source", "events"), [(False, Source.MEMORY, []), (True, Source.PEER, ["Restoring"])])
+@pytest.mark.parametrize(("from_peers", "source", "events"), [(False, Source.MEMORY, []), (True, Source.PEER, ["StateUnusable"])])
 def test_the_incident_says_whether_other_nodes_had_to_help(from_peers: bool, source: Source, events: list[str]) -> None:
     decision = decide_group(fetching(Source.MEMORY), waiting(DONE, replace(DONE, from_peers=from_peers)), NOW)
     assert (decision.group.history.incidents[0].restored_from, said(decision)) == (source, events)
@@ -130,7 +130,8 @@ def test_a_step_that_fails_costs_no_budget_and_is_not_chosen_again() -> None:
 def test_a_move_whose_step_fails_says_what_it_lost() -> None:
     failed = decide_group(fetching(recovery=None, incidents=()), waiting(WORKS, FAILED), NOW).group
     assert (
-        decide_group(failed, stopped(30, 40), NOW).group.event_log.events[-1].message.endswith("after step 30, from memory; 10 steps lost")
+        decide_group(failed, stopped(30, 40), NOW).group.event_log.events[-1].message
+        == "Resumed at step 30 from memory. Repeated 10 steps."
     )
 
 
