@@ -64,6 +64,7 @@ from orchestrator.saved_options import load_storage, save_storage
 from orchestrator.scheduling.model.workloads import SchedulerConfig
 from orchestrator.scheduling.service import JobPlanner
 from orchestrator.settings import ServerSettings, cluster_name, secrets_keys
+from orchestrator.status.service import StatusService
 from orchestrator.storage.access import restrict_storage
 from orchestrator.storage.bundles import BundleStore
 from orchestrator.storage.checkpoints import StoredCheckpoints
@@ -208,6 +209,7 @@ def assemble_control_plane(
         users=UserService(store.accounts, clock),
         projects=projects,
         targets=TargetService(store.outbox, FernetVault(keys), clock, webhook_url),
+        status=StatusService(store, node_service, clock),
     )
     return ControlPlane(services, reconciler, lease, store, clock)
 

@@ -29,6 +29,7 @@ from orchestrator.jobs.store.queries import JobQueries
 from orchestrator.nodes.service.nodes import NodeService
 from orchestrator.notifications.service.targets import TargetService
 from orchestrator.scheduling.service import JobPlanner
+from orchestrator.status.service import StatusService
 from orchestrator.storage.bundles import BundleStore
 from orchestrator.storage.files import JobFileReader
 from orchestrator.storage.logs import LogStore
@@ -64,6 +65,7 @@ class UseCases(ScopedService):
         [Mapping[str, str], float | None, int, str | None], tuple[list[AuditRecord], str | None]
     ]
     targets: TargetService
+    status: StatusService
 
     @property
     def queries(self) -> JobQueries:

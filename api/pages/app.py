@@ -7,7 +7,6 @@ from fastapi import APIRouter, Depends, FastAPI
 from api.pages import assets, error_pages, forms, rendering, time_zone
 from api.pages.routes import (
     curves,
-    feed,
     files,
     job,
     job_actions,
@@ -31,7 +30,6 @@ ROUTERS: tuple[APIRouter, ...] = (
     submit.router,
     teams.router,
     usage.router,
-    feed.router,
     curves.router,
 )
 

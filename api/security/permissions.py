@@ -65,8 +65,8 @@ TABLE: dict[str, tuple[Permission, str]] = {
     "POST /logout": (VIEW, "Logout"),
     "GET /metrics": (MONITOR, ""),
     **{f"GET /{path}": (ADMINISTER, "") for path in ("users", "audit", "audit/export", "admin")},
-    **{f"GET /{path}": (VIEW, "") for path in ("", "me", "tokens", "usage", "cluster")},
-    **{f"GET /{path}": (VIEW, "") for path in ("feed", "curves")},
+    **{f"GET /{path}": (VIEW, "") for path in ("", "me", "tokens", "usage", "cluster", "status")},
+    "GET /curves": (VIEW, ""),
     **{
         f"GET /{name}{below}": (VIEW, "")
         for name in ("jobs", "nodes", "projects")

@@ -34,6 +34,7 @@ from api.rest.routes import (
     metrics,
     nodes,
     projects,
+    status,
     targets,
     users,
 )
@@ -44,6 +45,7 @@ from orchestrator.bootstrap import ControlPlane
 
 PREFIX = "/api/v1"
 ROUTERS = (
+    status.router,
     jobs.router,
     history.router,
     checkpoints.router,

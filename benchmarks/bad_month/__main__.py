@@ -115,7 +115,7 @@ def main() -> None:
     parser.add_argument("--outage-every", type=int, default=OUTAGE_EVERY, help="every Nth strike is of a kind that the trace lacks")
     parser.add_argument("--only", nargs="+", choices=FAULTS, help="inject these faults instead")
     parser.add_argument("--system", choices=SYSTEMS, default="keepstep")
-    parser.add_argument("--records", type=Path, default=Path("build/bad-month"), help="a folder for logs, feed and notifications")
+    parser.add_argument("--records", type=Path, default=Path("build/bad-month"), help="a folder for logs, status and notifications")
     options = parser.parse_args()
     strikes = plan_strikes(csv.DictReader(options.trace.read_text().splitlines()), options.faults, options.outage_every)
     if options.only:

@@ -153,7 +153,7 @@ class KeepStep(System):
         """Also save all that the job's owner would read."""
         super().save_records(folder)
         (folder / "notifications.jsonl").write_text("\n".join(self._notifications))
-        (folder / "feed.html").write_text(self._server.http.get("/feed").text)
+        (folder / "status.txt").write_text(self._server.run(HEAD, "keepstep status --since 30d"))
         (folder / "nodes.json").write_text(json.dumps(self._server.get("/nodes"), indent=1))
         for command in ("get", "incidents", "events"):
             (folder / f"{command}.txt").write_text(self._server.run(HEAD, f"keepstep {command} {self._job.id}"))

@@ -32,17 +32,18 @@ from keepstep.cli.commands import (
     nodes,
     projects,
     run,
+    status,
     study,
     targets,
-    top,
     watch,
 )
 from keepstep.cli.output import show, terminal
 from keepstep.client.errors import BadInput, ClientError, StillRunning
 
 SECTIONS = {
+    "Must I act?": ("status",),
     "Jobs": ("run", "submit", "ls", "wait", "cancel", "suspend", "resume", "retry", "job"),
-    "Look inside a job": ("get", "logs", "events", "incidents", "exec", "drill", "open"),
+    "Look inside a job": ("get", "logs", "events", "incidents", "drill", "open"),
     "Results and numbers": ("download", "usage", "study"),
     "Nodes": ("node", "join"),
     "Team": ("project", "user"),
@@ -196,6 +197,7 @@ app = typer.Typer(
     context_settings={"help_option_names": ["-h", "--help"]},
 )
 COMMANDS: list[Callable[..., None]] = [
+    status.status,
     jobs.submit,
     jobs.ls,
     jobs.get,
@@ -239,12 +241,11 @@ SERVER_COMMANDS = (
 for command in COMMANDS:
     app.command(command.__name__)(command)
 app.command("run", cls=ProgramCommand)(run.run)
-app.command("exec", cls=ProgramCommand)(live.exec_command)
+job.command("exec", cls=ProgramCommand)(live.exec_command)
 app.command("open")(browser.open_pages)
 for command in JOB_COMMANDS:
     job.command()(command)
 job.command("set")(jobs.set_job)
-nodes.node.command()(top.top)
 projects.project.add_typer(targets.target, name="target")
 app.add_typer(job, name="job")
 app.add_typer(nodes.node, name="node")

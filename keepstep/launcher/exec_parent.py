@@ -1,4 +1,4 @@
-"""The parent of a command of `keepstep exec`, in the job's runtime:
+"""The parent of a command of `keepstep job exec`, in the job's runtime:
 ``python start.py exec <socket fd>``.
 
 Invariant: when the command exits or the agent's socket closes, every process below this one ends,

@@ -139,7 +139,7 @@ class Killed(LauncherReport):
     stuck: list[int]
 
 
-# Between an agent and the parent of a command of `keepstep exec`
+# Between an agent and the parent of a command of `keepstep job exec`
 
 
 @dataclass(frozen=True)

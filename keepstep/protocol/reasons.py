@@ -154,7 +154,7 @@ class EventReason(StrEnum):
     DRILL_INJECTED = "DrillInjected"
     """`keepstep drill` caused a fault"""
     EXEC_STARTED = "ExecStarted"
-    """`keepstep exec` ran a command or a shell inside the job"""
+    """`keepstep job exec` ran a command or a shell inside the job"""
     PIN_CHANGED = "PinChanged"
     """a checkpoint was pinned or unpinned"""
 

@@ -74,6 +74,7 @@ from keepstep.schemas.nodes import (
     Usage,
 )
 from keepstep.schemas.problems import FieldProblem, Problem
+from keepstep.schemas.status import GpuHolder, Status, StatusItem
 from keepstep.schemas.targets import NewTarget, Target, TargetTest
 
 __all__ = [
@@ -103,6 +104,7 @@ __all__ = [
     "FailureClass",
     "FieldProblem",
     "File",
+    "GpuHolder",
     "GpuUsage",
     "Idle",
     "IdleDay",
@@ -133,6 +135,8 @@ __all__ = [
     "RankState",
     "Source",
     "Stack",
+    "Status",
+    "StatusItem",
     "StepShares",
     "Target",
     "TargetTest",

@@ -319,8 +319,6 @@ def _dissolve_sweeps_and_studies() -> None:
         op.execute(f"ALTER TABLE jobs DROP COLUMN {column}")
     for table in ("events", "periods"):
         op.execute(f"ALTER TABLE {table} DROP COLUMN member_of")
-    op.create_index("ix_events_at", "events", ["at"])
-    op.create_index("ix_events_reason_at", "events", ["reason", "at"])
 
 
 def _choose_labels(owners: Sequence[sa.Row[Any]]) -> dict[str, str]:

@@ -197,9 +197,6 @@ EVENTS = Table(
     UniqueConstraint("job_id", "source", "source_seq"),
     Index(None, "job_id", "id"),
     Index(None, "reason", "job_id"),  # for warnings
-    # This and the next are for the feed.
-    Index(None, "reason", "at"),
-    Index(None, "at"),
     sqlite_autoincrement=True,
 )
 

@@ -30,7 +30,7 @@ NOW = START + 100
 JOB = "job-aaaaaaaaaaaa"
 PATHS = [
     *(f"/api/v1/jobs/{JOB}{part}" for part in ("", "/events", "/incidents", "/attempts", "/ranks", "/checkpoints", "/ledger")),
-    *("/api/v1/jobs", "/metrics", "/jobs", "/feed", f"/jobs/{JOB}", f"/jobs/{JOB}/incidents/1/0"),
+    *("/api/v1/jobs", "/metrics", "/jobs", "/api/v1/status", f"/jobs/{JOB}", f"/jobs/{JOB}/incidents/1/0"),
 ]
 
 

@@ -334,7 +334,7 @@ class Agent:
 
     @_handles(OpenExec)
     async def open_exec(self, order: OpenExec) -> str:
-        """Accept a command of ``keepstep exec``, and return it as text. Raises ValueError."""
+        """Accept a command of ``keepstep job exec``, and return it as text. Raises ValueError."""
         # After a failed setup, this process may still be root, and so would be the command.
         if self.parts.setup.problem:
             raise ValueError(f"the job cannot run on this node: {self.parts.setup.problem}")

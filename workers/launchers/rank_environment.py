@@ -180,7 +180,7 @@ def expand_for_rank(
     """Expand the references in the job's ``env`` with the variables of a node and a rank.
 
     References cannot reach KeepStep's private variables, with which a process could write a rank's
-    snapshots. Otherwise a command of ``keepstep exec`` would get copies through the job's ``env``.
+    snapshots. Otherwise a command of ``job exec`` would get copies through the job's ``env``.
     """
     public = {
         name: value

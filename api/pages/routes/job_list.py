@@ -14,9 +14,10 @@ from api.pages.rendering import render_page
 from api.pages.views import nodes
 from api.rest.dependencies import CursorParam, InjectedUseCases
 from api.rest.routes.jobs import parse_labels
+from api.rest.routes.status import get_status
 from api.rest.serializers.costs import serialize_totals
 from api.rest.serializers.jobs import serialize_jobs
-from api.rest.serializers.nodes import serialize_alarms, serialize_nodes
+from api.rest.serializers.nodes import serialize_nodes
 from orchestrator.jobs.model.states import ACTIVE, JobState
 from orchestrator.use_cases import UseCases
 
@@ -78,6 +79,7 @@ def jobs_page(
         problem=problem,
         following=next_cursor,
         link=link,
+        report=get_status(use_cases),
         cluster=_summarize_cluster(use_cases),
     )
 
@@ -89,7 +91,5 @@ def _summarize_cluster(use_cases: UseCases) -> dict[str, object]:
         "capacity": capacity,
         "barcode": draw_capacity_strip(capacity),
         "uses": USES,
-        "urgent": len({node["name"] for node in workers if node["needs_action"]}),
-        "alarms": serialize_alarms(use_cases.nodes),
         "problem": use_cases.health.cluster_problem(),
     }

@@ -10,7 +10,7 @@ from keepstep.client.errors import ApiError
 from keepstep.client.resources.base import PAGE, BaseClient
 
 if TYPE_CHECKING:
-    from keepstep.schemas import Cluster, Invitation, Node
+    from keepstep.schemas import Cluster, Invitation, Node, Status
 
 
 class NodeClient(BaseClient):
@@ -60,6 +60,10 @@ class NodeClient(BaseClient):
         return cast(
             "Node", self._server.post(f"{_node_path(node)}/{verb}", {"reason": reason, **fields})
         )
+
+    def status(self, hours: float = 24) -> Status:
+        """Return what needs a person, what the last ``hours`` brought, and who holds the GPUs."""
+        return cast("Status", self._server.get("/status", hours=hours))
 
     def cluster(self) -> Cluster:
         """Return the alarms of the cluster."""

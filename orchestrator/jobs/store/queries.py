@@ -18,7 +18,9 @@ from sqlalchemy import (
     Text,
     bindparam,
     case,
+    exists,
     func,
+    or_,
     select,
 )
 
@@ -41,7 +43,6 @@ from orchestrator.errors import RefusedError
 from orchestrator.jobs.model.entities import Attempt, AwaitedJob, Job, JobEvent, TrackedCheckpoint
 from orchestrator.jobs.model.states import FINAL, JobState
 from orchestrator.jobs.rules.insights.metrics import JobMetrics
-from orchestrator.jobs.store.feed import SqlFeed
 from orchestrator.jobs.store.job_lists import build_job_filters, read_job_page
 from orchestrator.jobs.store.metrics import read_job_metrics
 from orchestrator.nodes.rules.gpu_use import GpuSample
@@ -64,8 +65,9 @@ _BY_NAME = (
 )
 _BRIEF_ATTEMPTS = select_without(ATTEMPTS, nodes="[]", ranks="[]", meter="null")
 _BRIEF_INCIDENTS = select_without(INCIDENTS, excerpt="", stacks="{}")
+_IS_WARNING = EVENTS.c.reason.in_([*map(str, WARNINGS)])
 _WARNINGS = select(EVENTS).where(
-    EVENTS.c.reason.in_([*map(str, WARNINGS)]),
+    _IS_WARNING,
     EVENTS.c.job_id.in_(bindparam("ids", expanding=True)),
 )
 
@@ -85,10 +87,6 @@ class JobQueries:
         self.principal = principal
         projects = principal.list_permitted_projects(Permission.VIEW)
         self._visible = () if projects is None else (JOBS.c.project.in_(sorted(projects)),)
-
-    @property
-    def feed(self) -> SqlFeed:
-        return SqlFeed(self._engine, self._visible)
 
     def job(self, ref: str, project: str | None = None) -> Job | None:
         """Load and authorize a job by its id or name, or return None.
@@ -204,10 +202,31 @@ class JobQueries:
             )
         }
 
-    def jobs_by_id(self, job_ids: Collection[str]) -> dict[str, Job]:
-        """Return these jobs, as far as the principal may view them."""
-        found = self._rows(select(JOBS).where(JOBS.c.id.in_(job_ids), *self._visible))
-        return {job.id: job for job in decode_readable_rows(Job, JOBS, found)}
+    def list_ended(self, since: float) -> tuple[list[Job], dict[JobState, int]]:
+        """Return the jobs that have ended after a Unix time, and their number in each state.
+
+        The list has only those that have had trouble, or that follow a job that has failed.
+        """
+        recent = (JOBS.c.ended_at > since, JOBS.c.state.in_(FINAL_STATES), *self._visible)
+        failed_names = select(JOBS.c.name).where(*recent, JOBS.c.state == JobState.FAILED.value)
+        is_notable = or_(
+            JOBS.c.name.in_(failed_names),
+            JOBS.c.parent.is_not(None),
+            exists().where(INCIDENTS.c.job_id == JOBS.c.id),
+            exists().where(EVENTS.c.job_id == JOBS.c.id, _IS_WARNING),
+        )
+        jobs = decode_readable_rows(Job, JOBS, self._rows(select(JOBS).where(*recent, is_notable)))
+        counts = select(JOBS.c.state, func.count()).where(*recent).group_by(JOBS.c.state)
+        return jobs, {JobState(state): count for state, count in self._rows(counts)}
+
+    def recent_incidents(self, since: float) -> list[Incident]:
+        """Return the incidents that have lasted until after a Unix time, without their excerpts."""
+        is_recent = or_(JOBS.c.ended_at.is_(None), JOBS.c.ended_at > since)
+        query = _BRIEF_INCIDENTS.where(
+            INCIDENTS.c.job_id.in_(select(JOBS.c.id).where(is_recent, *self._visible)),
+            func.coalesce(INCIDENTS.c.recovered_at, since) >= since,
+        )
+        return decode_readable_rows(Incident, INCIDENTS, self._rows(query.order_by(INCIDENTS.c.id)))
 
     def job_names(self, job_ids: Collection[str]) -> dict[str, str]:
         """Return the names of these jobs by id, as far as the principal may view them."""

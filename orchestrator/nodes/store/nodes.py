@@ -29,9 +29,12 @@ from orchestrator.jobs.model.states import AttemptState
 from orchestrator.nodes.model.node import DesiredNodeState, Node, NodeState
 from orchestrator.nodes.model.records import (
     DAY,
+    EVENT_OF,
+    KEEPSTEP,
     ClusterAlarms,
     NodeCordon,
     NodeEventRecord,
+    NodeReason,
     NodeRecord,
 )
 from orchestrator.nodes.rules.gpu_use import GpuSample
@@ -137,6 +140,17 @@ class SqlNodes:
                 NodeEventRecord(row.node, row.at, row.reason, row.message, row.actor)
                 for row in reversed(connection.execute(query).all())
             ]
+
+    def list_faults(self, since: float) -> list[NodeEventRecord]:
+        """Return the events with which nodes were lost or taken out by KeepStep, oldest first."""
+        query = select(NODE_EVENTS).where(
+            NODE_EVENTS.c.at > since,
+            NODE_EVENTS.c.actor == KEEPSTEP,
+            NODE_EVENTS.c.reason.in_([NodeReason.LOST, *EVENT_OF.values()]),
+        )
+        with read_transaction(self._engine) as connection:
+            rows = connection.execute(query.order_by(NODE_EVENTS.c.at)).all()
+        return [NodeEventRecord(row.node, row.at, row.reason, row.message) for row in rows]
 
     def usage(self, names: Sequence[str]) -> dict[str, Usage]:
         query = select(NODES.c.name, NODES.c.usage).where(

@@ -78,8 +78,8 @@ def server_commands(folder: Path, runs: str, ended: str) -> dict[str, list[str]]
         "submit": ["-d", "-f", file], "job plan": ["-f", file], "ls": [], "get": [runs], "logs": [ended], "events": [runs],
         "incidents": [runs, "--stacks"], "job checkpoints": [runs], "suspend": [runs], "resume": [runs],
         "retry": [ended, "-d"], "wait": [ended], "drill": [runs, "kill"], "cancel": [runs], "job delete": [ended],
-        "node top": ["--once"], "job metrics": [runs], "usage": [], "open": [runs, "--no-browser"],
-        "job stacks": [runs], "exec": [runs, "true"], "run": ["-d", "--set", "working_dir=null", "true"],
+        "status": [], "job metrics": [runs], "usage": [], "open": [runs, "--no-browser"],
+        "job stacks": [runs], "job exec": [runs, "true"], "run": ["-d", "--set", "working_dir=null", "true"],
         "job files": [runs], "download": [runs, "work", "-o", str(folder)],
         "job set": [runs, "--max-cost", "none"],
     }  # fmt: skip

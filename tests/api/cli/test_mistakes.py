@@ -89,7 +89,7 @@ def test_options_after_a_program(typed: str, understood: str | None) -> None:
 def test_run_and_exec_need_no_separator_unless_an_option_is_ambiguous() -> None:
     job = submit("run", "--name", "mine", "python", "train.py", "--lr", "1")
     assert (job["name"], job["spec"]["command"]) == ("mine", ["python", "train.py", "--lr", "1"])
-    assert "is PENDING" in keepstep("exec", "mine", "ls", "-l").stderr
+    assert "is PENDING" in keepstep("job", "exec", "mine", "ls", "-l").stderr
     assert "--gpus: could be for KeepStep or" in keepstep("run", "-d", "python", "train.py", "--lr", "1", "--gpus=2").stderr
     assert "-d: could be for KeepStep or" in keepstep("run", "python", "train.py", "-d", "cifar").stderr
 
@@ -123,7 +123,7 @@ def test_a_study_shows_the_choices_and_warnings_of_its_plan(tmp_path: Path) -> N
     assert "will not find a.py" in said
 
 
-@pytest.mark.parametrize("command", ["", "run", "exec", "node", "node drain"])
+@pytest.mark.parametrize("command", ["", "run", "job exec", "node", "node drain"])
 def test_short_help(command: str) -> None:
     assert keepstep(*command.split(), "-h").stdout.startswith("Usage:")
 
@@ -131,7 +131,6 @@ def test_short_help(command: str) -> None:
 @pytest.mark.parametrize(
     ("word", "suggested"),
     [
-        ("status", "get"),
         ("export", "job checkpoints"),
         ("list", "ls"),
         ("set", "job set"),

@@ -46,7 +46,7 @@ def check_client(python: str, system: str, server: Running, folder: Path) -> Non
         "download": f"download {job} model -o {folder}/got",
         "export": f"job checkpoints export {job} --part w -o {folder}/w.safetensors",
         "mistake": "ls --json --limit many",
-        "exec": f"exec {job} true",
+        "exec": f"job exec {job} true",
     }
     results = run_on_laptop(python, system, commands)
     assert {name: code for name, (code, _) in results.items() if code} == {"mistake": 2, "exec": 2}, results

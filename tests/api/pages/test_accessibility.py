@@ -92,7 +92,7 @@ def ugly_pages(server: Running) -> dict[str, str]:
     add_team(server, job)
     add_capacity(server, 48, gpus=128, idle=28, cordoned=8)
     return {
-        **{name: f"/{name}" for name in ("jobs", "nodes", "submit", "projects", "admin", "audit", "feed")},
+        **{name: f"/{name}" for name in ("jobs", "nodes", "submit", "projects", "admin", "audit")},
         "usage": "/usage?group_by=label:team",
         "curves": f"/curves?job={job}&job={failed}&job={waiting}&metric={LONG}",
         **{name: f"/jobs/{job}/{name}" for name in ("incidents", "attempts", "ranks", "checkpoints", "events", "logs", "files")},

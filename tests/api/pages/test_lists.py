@@ -67,7 +67,7 @@ def test_filters_hold_across_pages(server: Running, visitor: Visitor, monkeypatc
     server.control.reconciler.once()
     first = visitor.get("/jobs", params={"q": "R&D", "label": "team=a"})
     pages = [first, visitor.get(link(first, "Next page")), visitor.get("/jobs?state=CANCELLED")]
-    assert [re.findall(r"(?:r&d|other)-(\d)", text(page)) for page in pages] == [["1", "2"], ["5", "0"], ["0"]]
+    assert [re.findall(r"(?:r&d|other)-(\d)", text(page).partition("Name or id")[2]) for page in pages] == [["1", "2"], ["5", "0"], ["0"]]
     assert all(words in text(first) for words in ("2 of 4 jobs", "Needs 9 nodes", "position 2 in the queue"))
     assert "hides 6 jobs" in text(visitor.get("/jobs?q=nothing"))
     assert "must be name=value" in text(visitor.get("/jobs?label=team"))
@@ -95,7 +95,7 @@ def test_sick_nodes_come_first(server: Running, visitor: Visitor, cluster: SimCl
     assert "node0" not in text(first)
     assert "node0" in text(visitor.get(link(first, "Next page")))
     assert set(re.findall(r"node\d", text(visitor.get("/nodes?q=FAN")))) == {"node1"}
-    assert "node needs you" in text(visitor.get("/jobs"))
+    assert "Needs you" in text(visitor.get("/jobs"))
 
 
 def test_numbers_in_node_names_sort_by_value(server: Running, visitor: Visitor) -> None:
@@ -132,7 +132,7 @@ def test_a_sick_node_is_uncordoned_only_by_force(server: Running, visitor: Visit
 def test_the_breaker_is_reset_from_its_alarm(server: Running, visitor: Visitor) -> None:
     server.control.store.nodes.save(NodePlan(alarms={"breaker_since": 1.0}), None)
     assert "it has stopped cordoning" in text(visitor.get("/nodes"))
-    (form,) = {link(visitor.get(path), "Reset the breaker") for path in ("/jobs", "/nodes")}
+    form = link(visitor.get("/nodes"), "Reset the breaker")
     assert [visitor.submit(form, reason=reason).status_code for reason in ("", "rule fixed")] == [422, 303]
     assert server.control.services.nodes.alarms().breaker_since is None
 

@@ -1,4 +1,4 @@
-"""The pages across jobs: usage, the feed and curves."""
+"""The pages across jobs: usage and curves."""
 
 from __future__ import annotations
 
@@ -7,7 +7,6 @@ import re
 import shutil
 
 from orchestrator.costs.rules.prices import Price
-from orchestrator.jobs.model.states import JobState
 from tests.api.cli.calls import keepstep
 from tests.api.conftest import Running
 from tests.api.pages.histories import add_capacity, trained, warn
@@ -49,21 +48,12 @@ def test_people_see_only_their_projects(server: Running) -> None:
     job = warn(server, trained(server, text="secret"), ("Failure", "secret", 0))
     add_capacity(server, 2, gpus=125, idle=25)
     token = server.http.post("/api/v1/users", json={"name": "eve", "role": "viewer", "projects": ["own"]}).json()["token"]
-    for path in ("/usage?group_by=job", "/feed?show=all", "/curves"):
+    for path in ("/usage?group_by=job", "/curves"):
         assert "secret" in text(server, path)
         assert not re.search("secret|sat idle|label team|Interruptions1", text(server, path, token))
     headers = {"Authorization": f"Bearer {token}"}
     assert server.http.get("/api/v1/usage", headers=headers).json()["idle"] is None
     assert server.http.get(f"/curves?job={job.id}", headers=headers).status_code == 404
-
-
-def test_the_feed_leaves_out_routine_events(server: Running) -> None:
-    job = trained(server, text=HOSTILE, state=JobState.FAILED, ended_at=server.control.clock.now())
-    warn(server, job, ("Failure", HOSTILE, 0), ("StateNotSaved", "a part is missing", 0), ("BudgetSpent", "too many", 0))
-    shown = text(server, "/feed")
-    assert not missing(shown, "no job succeeded and 1 failed.", "Interruptions1", "Warnings1", f"Failed {HOSTILE} Too many. BudgetSpent")
-    assert ("Placed" in shown, "Placed" in text(server, "/feed?show=all")) == (False, True)
-    assert "Too many" not in text(server, "/feed?show=warnings")
 
 
 def test_curves_name_what_they_cannot_draw(server: Running) -> None:
@@ -79,7 +69,7 @@ def test_curves_name_what_they_cannot_draw(server: Running) -> None:
 def test_bad_input_names_its_field(server: Running) -> None:
     queries = {
         "/usage?first=soon": "first", "/usage?first=2027-01-02&last=2027-01-01": "last", "/usage?first=0001-01-01": "last",
-        "/usage?group_by=team": "group_by", "/feed?show=x": "show", "/feed?cursor=x": "cursor", "/curves?x=y": "x",
+        "/usage?group_by=team": "group_by", "/curves?x=y": "x",
         "/curves?" + "&".join(f"job={number}" for number in range(13)): "job",
     }  # fmt: skip
     for path, field in queries.items():

@@ -82,7 +82,7 @@ def test_a_job_recovers_as_its_user_and_a_hostile_one_gets_nothing(site: Server,
     launcher = psutil.Process(victim.pid(0)).ppid()
     everyone = [launcher, victim.pid(0), victim.pid(1), *victim.actors("Agent"), *victim.actors("Coordinator")]
     assert {psutil.Process(pid).uids() for pid in everyone} == {(uid, uid, uid)}
-    command = [KEEPSTEP, "exec", "--state-dir", str(site.state_dir), victim.id, "--", "id", "-u"]
+    command = [KEEPSTEP, "job", "exec", "--state-dir", str(site.state_dir), victim.id, "--", "id", "-u"]
     assert subprocess.check_output(command, stdin=subprocess.DEVNULL, text=True) == f"{uid}\n"
     assert "ColdStart" not in victim.reasons()
     if memory_limits.find_cgroup_problem() is None:

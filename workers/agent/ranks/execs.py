@@ -1,4 +1,4 @@
-"""The commands of `keepstep exec` on one node.
+"""The commands of `keepstep job exec` on one node.
 
 - A command starts at the first call for its input or output. The server has recorded it by then.
 - It ends, with all that it has started, if its client is silent for ``LEASE_S``.

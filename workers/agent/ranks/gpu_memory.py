@@ -1,7 +1,7 @@
 """Holds back a restart until the ended ranks have released their GPUs.
 
 The driver may need longer than their processes. We compare the memory that no running process owns
-with the same number before the first launch. So a desktop or a command of ``keepstep exec`` delays
+with the same number before the first launch. So a desktop or a command of ``job exec`` delays
 nothing, and the rule still works in a container, where the driver's pids are not ours.
 
 That first number is a GPU's *baseline*. Unowned memory above the baseline is a *leak*.

@@ -60,7 +60,7 @@ def select_job_warnings(job: Job, warnings: Sequence[JobEvent]) -> list[JobEvent
     return shown
 
 
-def is_cured(reason: str, job: Job, warnings: Sequence[JobEvent]) -> bool:
+def _is_cured(reason: str, job: Job, warnings: Sequence[JobEvent]) -> bool:
     """Return whether each warning of this reason had its own rollback, which the job has passed."""
     rollbacks = [one for one in job.protection.rollbacks if one.cause == CURED_BY[reason]]
     # The last rollback is also left unfinished if the fault has returned and ended the job.
@@ -91,7 +91,7 @@ def _has_passed_rollback(job: Job, rollback: Rollback) -> bool:
 def _is_over(warning: JobEvent, job: Job, warnings: Sequence[JobEvent]) -> bool:
     """Return whether a recurring warning's trouble has ended: by a rollback, or by saving again."""
     if warning.reason in CURED_BY:
-        return is_cured(warning.reason, job, warnings)
+        return _is_cured(warning.reason, job, warnings)
     # Saving is not overdue now, or this warning is older than the current trouble.
     since = job.save_lag.overdue_since
     return warning.reason == EventReason.SAVING_OVERDUE and (since is None or warning.at < since)

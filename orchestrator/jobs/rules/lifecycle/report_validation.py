@@ -251,7 +251,7 @@ class _ReportValidator:
     def _correct_time(self, at: float) -> float:
         """Replace an absurd time with the server's.
 
-        Run limits, retention and the order of the feed depend on such times.
+        Run limits, retention and the status depend on such times.
         """
         if self._job.created_at - CLOCK_SKEW_S <= at <= self._now + CLOCK_SKEW_S:
             return at

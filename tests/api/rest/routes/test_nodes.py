@@ -91,13 +91,13 @@ def test_a_server_without_ray_answers_from_the_database(server: Running, cluster
     assert "cannot reach Ray" in keepstep("node", "list").stdout
 
 
-@pytest.mark.parametrize("command", ["node list", "node get node0", "node top --once"])
+@pytest.mark.parametrize("command", ["node list", "node get node0"])
 def test_a_sick_node_is_explained_in_80_columns(server: Running, cluster: SimCluster, command: str) -> None:
     sicken(server, cluster, evidence=PROSE)
     shown = in_terminal(*command.split())
     assert max(map(len, shown.splitlines())) <= 80
     details = ["drained since ", "checks it under load", "Reboot the node.", "`keepstep node clear node0 -r REASON`"]
-    for text in ["node0", "drained", "GPU 0 fell off the bus.", *(details if "top" not in command else ["`keepstep node list`"])]:
+    for text in ["node0", "drained", "GPU 0 fell off the bus.", *details]:
         assert text in " ".join(shown.split())
     sicken(server, cluster, message=EVIL, remedy=EVIL, evidence=EVIL, type=EVIL)
     assert not control_characters(keepstep(*command.split()).stdout)

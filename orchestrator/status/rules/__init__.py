@@ -1,0 +1,1 @@
+"""PURE: the sentences of the status. Notifications use the same ones."""

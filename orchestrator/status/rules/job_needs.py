@@ -1,0 +1,130 @@
+"""Decides whether a job needs a person, and says what for. PURE."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from keepstep.common.formatting.units import format_duration
+from keepstep.protocol.reasons import CONTROL, WARNINGS, Reason, WarningScope
+from keepstep.protocol.sanitizing import cut_text
+from orchestrator.jobs.model.entities import Job, JobEvent
+from orchestrator.jobs.model.states import JobState
+from orchestrator.jobs.model.stops import StopCause
+from orchestrator.jobs.rules.insights.failure_advice import advise_after_failure
+from orchestrator.jobs.rules.insights.job_warnings import CURED_BY
+
+MAX_QUOTE_CHARS = 240
+# What ends each wait that KeepStep cannot end itself.
+REMEDY_BY_WAIT: dict[str, str] = {
+    Reason.WAITING_FOR_NODES: "Add or return suitable nodes, or cancel it",
+    Reason.STORAGE_UNAVAILABLE: "Repair the storage, and it continues by itself",
+    Reason.SECRETS_LOCKED: "",
+    Reason.NOT_REMOVED: "",
+}
+
+
+class JobNeed(NamedTuple):
+    """Why a job needs a person. Needs of the same ``kind`` may be folded into one."""
+
+    kind: str
+    at: float
+    what: str
+    evidence: str = ""
+    remedy: str = ""
+
+    @property
+    def message(self) -> str:
+        fact = ": ".join(filter(None, (self.what, self.evidence)))
+        return " ".join(f"{sentence}." for sentence in (fact, self.remedy) if sentence)
+
+
+def quote(text: str, source: str = "job") -> str:
+    """Return a short form of ``text``. If a job has written any of it, it is in quotes."""
+    if source == CONTROL:
+        return text.rstrip(".")
+    # As JSON, the text cannot end its quote or its line.
+    return json.dumps(cut_text(text, MAX_QUOTE_CHARS), ensure_ascii=False)
+
+
+def find_job_need(job: Job, warnings: Sequence[JobEvent], now: float) -> JobNeed | None:
+    """Return the most urgent thing that a person must do for a job, or None."""
+    if job.state in (JobState.CANCELLING, JobState.CANCELLED):
+        return None
+    doubts = (describe_warning(job, one) for one in warnings[::-1] if _holds(one, job))
+    return (
+        describe_halt(job)
+        or describe_wait(job, now)
+        or describe_overdue_saves(job)
+        or next(doubts, None)
+        or _describe_spending(job, now)
+    )
+
+
+def describe_halt(job: Job) -> JobNeed | None:
+    """Return the need of a job that has failed, or that KeepStep has suspended."""
+    where = f" at step {job.step:,}" if job.step else ""
+    evidence = quote(job.message, job.message_source)
+    if job.state is JobState.FAILED:
+        remedy = advise_after_failure(job) or f"Fix the cause, then run `keepstep retry {job.id}`"
+        at = job.ended_at or job.created_at
+        return JobNeed(job.reason, at, f"{job.name} failed{where}", evidence, remedy)
+    if job.state is not JobState.SUSPENDED or not job.stop or job.stop.cause is StopCause.SUSPEND:
+        return None
+    if job.stop.cause is not StopCause.NEEDS_ACTION:
+        evidence = job.stop.rule.why.format(job=job, stop=job.stop)
+    remedy = job.stop.rule.remedy.format(job=job, stop=job.stop)
+    what = f"{job.name} is suspended{where}"
+    at = job.suspended_at or job.created_at
+    return JobNeed(job.stop.cause, at, what, evidence, remedy[:1].upper() + remedy[1:])
+
+
+def describe_wait(job: Job, now: float) -> JobNeed | None:
+    """Return the need of a job that waits for what only a person can give, or waits too long."""
+    if job.state.final:
+        return None
+    evidence = quote(job.message, job.message_source)
+    since = job.pause.since
+    if job.reason in REMEDY_BY_WAIT:
+        at = since or job.resumed_at or job.created_at
+        return JobNeed(job.reason, at, f"{job.name} waits", evidence, REMEDY_BY_WAIT[job.reason])
+    if since is None or (job.pause.reported_at or 0.0) < since:
+        return None
+    what = f"{job.name} has made no progress for {format_duration(now - since)}"
+    if job.state is JobState.RUNNING and job.unreachable_since is None:
+        return JobNeed("pause", since, what, remedy=f"See `keepstep job stacks {job.id}`")
+    return JobNeed("pause", since, what, evidence, "It continues once the cause is gone")
+
+
+def describe_overdue_saves(job: Job) -> JobNeed | None:
+    lag = job.save_lag
+    if lag.overdue_since is None or job.state is not JobState.RUNNING:
+        return None
+    what = f"{job.name} trains, but has saved no checkpoint for {lag.steps:,} steps"
+    remedy = "Check the storage and the nodes' shared memory. KeepStep keeps trying"
+    return JobNeed("unsaved", lag.overdue_since, what, lag.cause and quote(lag.cause), remedy)
+
+
+def describe_warning(job: Job, warning: JobEvent) -> JobNeed:
+    """Return the need of a job whose weights or resumes may be wrong."""
+    evidence = quote(warning.message, warning.source)
+    what = f"The results of {job.name} may be wrong"
+    return JobNeed(warning.reason, warning.at, what, evidence, "Check its script")
+
+
+def _holds(warning: JobEvent, job: Job) -> bool:
+    if warning.reason in CURED_BY:
+        # A rollback follows in the same generation. If it does not help, the job stops.
+        answered = {(one.attempt, one.generation) for one in job.protection.rollbacks}
+        return (warning.attempt, warning.generation) not in answered
+    return WARNINGS[warning.reason] is WarningScope.EVERY_RESUME
+
+
+def _describe_spending(job: Job, now: float) -> JobNeed | None:
+    limit = job.cost_limit
+    if limit is None or not limit.warned or job.state is not JobState.RUNNING:
+        return None
+    what = f"{job.name} is close to its max_cost of {limit.amount:,.10g}, which will suspend it"
+    remedy = f"To go on, run `keepstep job set {job.id} --max-cost AMOUNT`"
+    return JobNeed("spending", now, what, remedy=remedy)

@@ -1,0 +1,246 @@
+"""Sorts the state of nodes and jobs into what needs a person, and what was handled. PURE.
+
+Invariant: one outage is one item. A node's item also says what became of the jobs that it hit.
+Times are Unix seconds.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from typing import TypeVar
+from urllib.parse import quote as quote_path
+
+from keepstep.common.formatting.units import format_names, format_quantity
+from keepstep.protocol.reasons import Reason
+from orchestrator.accounts.model.projects import Project
+from orchestrator.jobs.model.entities import Job, JobEvent
+from orchestrator.jobs.model.states import JobState
+from orchestrator.nodes.model.records import NodeEventRecord, NodeReason, NodeRecord
+from orchestrator.nodes.rules.advice import NodeAdvice
+from orchestrator.status.rules.job_needs import JobNeed, find_job_need, quote
+from orchestrator.status.rules.outages import JobOutage, describe_outages, list_outages
+from workers.contract.messages import Incident
+
+MAX_ITEMS = 8  # in each list
+MAX_ALIKE = 3  # items of one kind, or jobs in one item
+T = TypeVar("T")
+
+
+@dataclass(frozen=True)
+class StatusItem:
+    """One thing that needs a person, or that was handled.
+
+    ``kind``: equal for items that may be folded. ``subject``: the name of what it is about.
+    """
+
+    kind: str
+    at: float
+    subject: str
+    message: str
+    link: str
+    nodes: tuple[str, ...] = ()
+    job_ids: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True)
+class StatusInput:
+    """All that the reader may see. Mappings are by job id.
+
+    ``jobs``: those that are active, or have ended recently. ``node_faults``: the events with which
+    nodes recently went out of service, oldest first.
+    """
+
+    nodes: Sequence[tuple[NodeRecord, NodeAdvice]] = ()
+    node_faults: Sequence[NodeEventRecord] = ()
+    alarms: Sequence[tuple[str, str, float]] = ()
+    projects: Sequence[Project] = ()
+    jobs: Sequence[Job] = ()
+    incidents: Sequence[Incident] = ()
+    warnings: Mapping[str, Sequence[JobEvent]] = field(default_factory=dict)
+    node_names: Mapping[str, Sequence[str]] = field(default_factory=dict)
+
+
+def link_to(node: str | None, job_id: str | None) -> str:
+    """Return the path of the page about a node, else a job, else the cluster."""
+    if node:
+        return f"/nodes/{quote_path(node, safe='')}"
+    return f"/jobs/{job_id}" if job_id else "/jobs"
+
+
+def describe_node(record: NodeRecord, advice: NodeAdvice) -> str:
+    """Return what a person must do about a node, or what KeepStep is doing."""
+    return " ".join(filter(None, (f"{record.name}:", advice.why, advice.remedy)))
+
+
+def sum_up(world: StatusInput, now: float) -> tuple[list[StatusItem], list[StatusItem]]:
+    """Return what needs a person, the most urgent first, and what was handled, the newest first."""
+    incidents = group_by(world.incidents, lambda incident: incident.job_id)
+    outages = [one for job in world.jobs for one in list_outages(job, incidents.get(job.id, ()))]
+    by_node = group_by(outages, lambda outage: outage.node)
+    faults = group_by(world.node_faults, lambda event: event.node)
+    needs: list[StatusItem] = []
+    handled: list[StatusItem] = []
+    for record, advice in world.nodes:
+        hit = by_node.pop(record.name, [])
+        item = _report_node(record, advice, faults.get(record.name, []))
+        if item is None and hit:
+            item = _report_outages(hit, world, now)
+        elif item and hit:
+            item = _add_jobs(item, hit, world, now)
+        if item:
+            (needs if advice.needs_action else handled).append(item)
+    # The nodes' own items say why none is left.
+    alarms = [
+        StatusItem(reason, at, "the cluster", message, "/nodes")
+        for reason, message, at in world.alarms
+        if reason != NodeReason.NO_NODE_LEFT
+    ]
+    job_needs = _list_job_needs(world, outages, now)
+    halted = {job.id for job, _ in job_needs if job.state in (JobState.FAILED, JobState.SUSPENDED)}
+    needing = {job.id for job, _ in job_needs}
+    last_cause = {outage.job.id: outage.cause.cause for outage in outages}
+    # A job's own item has the failures that have stopped it.
+    others = [
+        outage
+        for group in by_node.values()
+        for outage in group
+        if outage.is_over or outage.job.id not in needing
+        if outage.job.id not in halted or outage.cause.cause != last_cause[outage.job.id]
+    ]
+    for alike in group_by(others, lambda outage: (outage.job.id, outage.cause.cause)).values():
+        handled.append(_report_outages(alike, world, now))
+    needs = [*alarms, *needs, *(_report_job(*pair) for pair in job_needs)]
+    needs += _report_spending(world.projects, now)
+    return _fold(needs), _fold(sorted(handled, key=lambda item: -item.at))
+
+
+def group_by(values: Iterable[T], key: Callable[[T], Hashable]) -> dict[Hashable, list[T]]:
+    groups = defaultdict(list)
+    for value in values:
+        groups[key(value)].append(value)
+    return dict(groups)
+
+
+def _report_node(
+    record: NodeRecord, advice: NodeAdvice, faults: Sequence[NodeEventRecord]
+) -> StatusItem | None:
+    """Return the item of a node that needs a person, is being restored, or has had faults."""
+    if advice.needs_action or record.automatic:
+        kind = record.problems[0].type if record.problems else advice.status
+        at = advice.since
+        message = describe_node(record, advice)
+    elif faults:
+        kind = "returned"
+        at = faults[0].at
+        state = "is back in service" if record.takes_jobs else f"is {advice.status} now"
+        message = f"{record.name} {state}. It was out because {faults[0].message.rstrip('.')}."
+    else:
+        return None
+    return StatusItem(kind, at, record.name, message, link_to(record.name, None), (record.name,))
+
+
+def _add_jobs(
+    item: StatusItem, outages: Sequence[JobOutage], world: StatusInput, now: float
+) -> StatusItem:
+    """Add to an item what became of the jobs that had these outages."""
+    by_job = [*group_by(outages, lambda outage: outage.job.id).values()]
+    by_job.sort(key=lambda own: own[-1].is_over)
+    sentences = [
+        describe_outages(own, world.node_names.get(own[0].job.id, ()), now)
+        for own in by_job[:MAX_ALIKE]
+    ]
+    if len(by_job) > MAX_ALIKE:
+        sentences.append(f"It hit {format_quantity(len(by_job) - MAX_ALIKE, 'more job')}.")
+    job_ids = tuple(own[0].job.id for own in by_job)
+    return replace(item, message=" ".join([item.message, *sentences]), job_ids=job_ids)
+
+
+def _report_outages(outages: Sequence[JobOutage], world: StatusInput, now: float) -> StatusItem:
+    """Return the item for alike outages that no node's item explains."""
+    last = outages[-1]
+    label = "Drill" if last.cause.drill else "Failure"
+    message = f"{label}: {quote(last.cause.evidence)}."
+    link = link_to(None, last.job.id)
+    item = StatusItem(last.cause.cause, last.at, last.job.name, message, link)
+    return _add_jobs(item, outages, world, now)
+
+
+def _list_job_needs(
+    world: StatusInput, outages: Sequence[JobOutage], now: float
+) -> list[tuple[Job, JobNeed]]:
+    """Return the jobs that need a person for their own sake, those that have stopped first."""
+    out = {record.name for record, advice in world.nodes if advice.needs_action or record.automatic}
+    blocked = {outage.job.id for outage in outages if not outage.is_over and outage.node in out}
+    is_restoring = any(
+        record.automatic and not advice.needs_action for record, advice in world.nodes
+    )
+    differing = {outage.job.id: outage for outage in outages if outage.differs}
+    retried = {job.parent for job in world.jobs}
+    by_age = sorted(world.jobs, key=lambda job: job.created_at)
+    resubmitted_at = {(job.project, job.user, job.name): job.created_at for job in by_age}
+    needs = []
+    for job in world.jobs:
+        is_replaced = job.id in retried or (
+            job.ended_at and resubmitted_at[job.project, job.user, job.name] > job.ended_at
+        )
+        waits_for_repair = job.id in blocked or (
+            is_restoring and job.reason == Reason.WAITING_FOR_NODES
+        )
+        if is_replaced or (waits_for_repair and job.stop is None and not job.state.final):
+            continue
+        need = find_job_need(job, world.warnings.get(job.id, ()), now)
+        if need is None and job.id in differing and job.state is not JobState.CANCELLED:
+            need = describe_difference(job, differing[job.id])
+        if need:
+            needs.append((job, need))
+    return sorted(needs, key=lambda pair: (pair[0].state is JobState.RUNNING, -pair[1].at))
+
+
+def describe_difference(job: Job, outage: JobOutage) -> JobNeed:
+    what = f"{job.name} had another result when it repeated a step"
+    evidence = quote(outage.incidents[-1].verification_detail)
+    return JobNeed("differs", outage.at, what, evidence, "Check what its script saves")
+
+
+def _report_job(job: Job, need: JobNeed) -> StatusItem:
+    link = link_to(None, job.id)
+    return StatusItem(need.kind, need.at, job.name, need.message, link, job_ids=(job.id,))
+
+
+def _report_spending(projects: Sequence[Project], now: float) -> Iterator[StatusItem]:
+    """Yield the projects that are close to their limit. At the limit, their jobs have items."""
+    for project in projects:
+        limit = project.cost_limit and project.cost_limit.in_month(now)
+        if limit and limit.warned and not limit.reached:
+            message = (
+                f"Project {project.name} is close to its monthly max_cost of "
+                f"{limit.amount:,.10g}, which will suspend its jobs. To go on, ask an admin to run "
+                f"`keepstep project set {project.name} --max-cost AMOUNT`."
+            )
+            yield StatusItem("project spending", now, project.name, message, "/projects")
+
+
+def _fold(items: Sequence[StatusItem]) -> list[StatusItem]:
+    """Fold items of one kind if there are many, and then all that exceed the list's length."""
+    most = MAX_ALIKE if len(items) <= MAX_ITEMS else 1
+    folded = []
+    for alike in group_by(items, lambda item: item.kind).values():
+        folded += [_merge(alike, "Likewise")] if len(alike) > most else alike
+    position = {(item.kind, item.subject): number for number, item in enumerate(items)}
+    folded.sort(key=lambda item: position[item.kind, item.subject])
+    if len(folded) > MAX_ITEMS:
+        folded[MAX_ITEMS - 1 :] = [_merge(folded[MAX_ITEMS - 1 :], "Also see")]
+    return folded
+
+
+def _merge(items: Sequence[StatusItem], label: str) -> StatusItem:
+    """Return the first item, with the names of the others."""
+    first, *others = items
+    return replace(
+        first,
+        message=f"{first.message} {label}: {format_names([item.subject for item in others])}.",
+        nodes=tuple(dict.fromkeys(node for item in items for node in item.nodes)),
+        job_ids=tuple(dict.fromkeys(job_id for item in items for job_id in item.job_ids)),
+    )
