@@ -2,12 +2,14 @@
 
 An attempt is one placement of the job on nodes, and a generation is one start of all its ranks.
 Each rank has a log per generation, which rotates through several files (its parts). A cursor says
-how far a stream has got: a generation, and a position in the log of each of its ranks.
+how far a stream has got.
 
 - Each rank's output is sent once and in order, as a terminal would show it. Invalid UTF-8 becomes
   U+FFFD.
 - Within a generation, the lines of the ranks are merged by time. Lines that are stored later follow
-  as they come.
+  as they come. KeepStep's notes stand between them.
+- After a failure, the merged log has only the blamed rank's last error. One note stands for those
+  of the others. So a follower gets such an error only when the blame is clear.
 - Memory per stream does not grow with the logs. Threads read the logs, so a long log does not delay
   other responses.
 - An event's id is a cursor, with which the client can continue after a disconnect.
@@ -17,11 +19,13 @@ from __future__ import annotations
 
 import asyncio
 import heapq
+import math
 import re
 import time
-from collections.abc import AsyncGenerator, Callable, Generator, Iterator
-from dataclasses import dataclass, field
-from itertools import accumulate
+from bisect import bisect_right
+from collections.abc import AsyncGenerator, Generator, Iterator
+from dataclasses import dataclass, field, replace
+from itertools import accumulate, chain
 from operator import attrgetter
 from typing import NamedTuple
 
@@ -29,10 +33,13 @@ from fastapi.concurrency import run_in_threadpool
 
 from api.http import threads
 from api.http.streaming import ALIVE_S, KEEPALIVE_COMMENT, format_sse_event
-from api.http.timestamps import format_log_time
+from api.http.timestamps import format_log_time, format_utc
+from api.rest.log_story import LAST, JobStory, describe_victims, precedes
 from api.rest.serializers.jobs import describe_protection
-from keepstep.common.formatting.log_lines import NO_TIME, label_line
-from orchestrator.jobs.model.entities import Job
+from keepstep.common.formatting.log_lines import NO_TIME, label_line, label_note
+from keepstep.common.validation.invisible_characters import escape_character, is_hidden
+from keepstep.protocol.reasons import mark_if_from_job
+from orchestrator.jobs.model.entities import Job, JobEvent
 from orchestrator.storage.logs import (
     LONGEST_LINE,
     LogChunk,
@@ -40,6 +47,8 @@ from orchestrator.storage.logs import (
     LogPosition,
     LogStore,
     count_overwritten_bytes,
+    find_end,
+    find_last_error,
     find_tail,
     read_line_times,
     read_log,
@@ -49,6 +58,7 @@ from workers.logs.progress_bars import render_line
 
 POLL_S = 0.2
 JOB_INTERVAL_S = 1.0  # between database queries about the job
+VERDICT_S = 20.0  # from a rank's error until the server knows whom to blame, at most
 ROUND_BYTES = 1024**2  # what all ranks together read ahead, within the next limits per rank
 # A block must be able to hold a whole line.
 SMALLEST_BLOCK = 16 * 1024
@@ -58,7 +68,9 @@ TAIL_BYTES = 4 * 1024**2  # per rank
 TAIL_GENERATIONS = 100  # how many generations a tail may span
 SKIPPED_NOTE = "[keepstep] older output of this rank was deleted to free disk space\n"
 RANK_POSITION = r"\d{1,6}=[A-Za-z0-9]{1,32}\.\d{1,18}"
-CURSOR = re.compile(rf"a(\d{{1,9}})\.g(\d{{1,9}}):((?:{RANK_POSITION}(?:,{RANK_POSITION})*)?)")
+CURSOR = re.compile(
+    rf"a(\d{{1,9}})\.g(\d{{1,9}})\.e(\d{{1,18}}):((?:{RANK_POSITION}(?:,{RANK_POSITION})*)?)"
+)
 
 
 @dataclass(frozen=True)
@@ -73,18 +85,19 @@ class LogSelection:
 
 @dataclass
 class LogStreamCursor:
-    """A stream's position: a generation, and a position in the log of each of its ranks."""
+    """A stream's position: a generation, a position in each rank's log, and the last note."""
 
     attempt: int
     generation: int
     positions: dict[int, LogPosition] = field(default_factory=dict)
+    note_id: int = 0
 
     def __str__(self) -> str:
         places = ",".join(
             f"{rank}={position.ident}.{position.offset}"
             for rank, position in self.positions.items()
         )
-        return f"a{self.attempt}.g{self.generation}:{places}"
+        return f"a{self.attempt}.g{self.generation}.e{self.note_id}:{places}"
 
 
 def parse_cursor(text: str) -> LogStreamCursor:
@@ -95,12 +108,12 @@ def parse_cursor(text: str) -> LogStreamCursor:
             "is not a valid event id of this log; "
             "leave out Last-Event-ID to start from the beginning"
         )
-    attempt, generation, rank_positions = match.groups()
+    attempt, generation, note_id, rank_positions = match.groups()
     positions = {}
     for rank_position in filter(None, rank_positions.split(",")):
         rank, ident, offset = re.split("[=.]", rank_position)  # its form is RANK=IDENT.OFFSET
         positions[int(rank)] = LogPosition(ident, int(offset))
-    return LogStreamCursor(int(attempt), int(generation), positions)
+    return LogStreamCursor(int(attempt), int(generation), positions, int(note_id))
 
 
 class LogLine(NamedTuple):
@@ -120,39 +133,39 @@ class PlainTextFormat:
     """Formats a stream as plain text, which has only the lines.
 
     ``timed``: each line begins with its time. ``prefixed``: each line begins with its rank. With
-    either, the parts of a long line become lines of their own. ``marked``: a line announces each
-    restart.
+    either, the parts of a long line become lines of their own.
     """
 
     keepalive = b""
 
-    def __init__(self, timed: bool, prefixed: bool, marked: bool) -> None:
+    def __init__(self, timed: bool, prefixed: bool) -> None:
         self._timed = timed
         self._prefixed = prefixed
-        self._marked = marked
-        self._generation: int | None = None
+        self._generation = 0
         self._at_line_start = True
 
     def format_line(self, line: LogLine, cursor: LogStreamCursor) -> str:
-        restart_note = ""
-        is_new_generation = self._generation not in (None, cursor.generation)
-        if self._marked and is_new_generation:
-            restart_note = f"[keepstep] ranks were restarted: generation {cursor.generation}\n"
-            if not self._at_line_start:
-                restart_note = "\n" + restart_note
         shown_rank = line.rank if self._prefixed else None
         shown_time = (format_log_time(line.at) or NO_TIME) if self._timed else None
         text = label_line(line.text, shown_rank, shown_time)
+        # The last line of a generation may be unfinished.
+        is_cut_off = not self._at_line_start and cursor.generation != self._generation
         self._generation = cursor.generation
         self._at_line_start = text.endswith("\n")
-        return restart_note + text
+        return "\n" + text if is_cut_off else text
+
+    def format_note(self, note: JobEvent, cursor: LogStreamCursor) -> str:
+        line_break = "" if self._at_line_start else "\n"
+        self._at_line_start = True
+        shown_time = format_utc(note.at) if self._timed else None
+        return line_break + label_note(_format_note_text(note), shown_time)
 
     def format_job(self, kind: str, job: Job) -> bytes:
         return b""
 
 
 class EventFormat:
-    """Formats a stream as events: ``log`` for each line, and ``job`` or ``end`` for the job."""
+    """Formats a stream as the events ``log`` and ``note``, and ``job`` or ``end`` for the job."""
 
     keepalive = KEEPALIVE_COMMENT.encode()
 
@@ -169,6 +182,18 @@ class EventFormat:
         }
         return format_sse_event("log", data, cursor)
 
+    def format_note(self, note: JobEvent, cursor: LogStreamCursor) -> str:
+        """Move the cursor behind the note, and return an event with that cursor as its id."""
+        # The note about a failure's victims has that failure's id, and may come late.
+        cursor.note_id = max(cursor.note_id, note.id or 0)
+        data = {
+            "at": format_utc(note.at),
+            "reason": note.reason,
+            "source": note.source,
+            "text": _format_note_text(note),
+        }
+        return format_sse_event("note", data, cursor)
+
     def format_job(self, kind: str, job: Job) -> bytes:
         data = {
             "id": job.id,
@@ -184,91 +209,90 @@ class EventFormat:
 LogFormat = PlainTextFormat | EventFormat
 
 
+def _format_note_text(note: JobEvent) -> str:
+    """Return one line without control characters, because the message may quote the job."""
+    text = " ".join(mark_if_from_job(note.message, note.source).split())
+    return "".join(escape_character(each) if is_hidden(each) else each for each in text)
+
+
 async def stream_logs(
     logs: LogStore,
     selection: LogSelection,
-    job: Job,
-    reload_job: Callable[[], Job],
+    story: JobStory,
     since: LogStreamCursor | None,
     log_format: LogFormat,
 ) -> AsyncGenerator[bytes]:
-    """Yield the ``selection`` output of the newest attempt, or of the requested generation.
+    """Yield the ``selection`` of a job's output, with KeepStep's notes.
 
     With ``follow``, this ends when the job is final or the requested generation is over.
     ``since``: where an earlier stream broke off. The job's state comes at the start, at each
     change, and at the end.
     """
-    attempt = job.attempt
+    await run_in_threadpool(story.reload)
     reloaded_at = time.monotonic()
     sent_at = time.monotonic()
-    # When the next generation has begun, output of the current one may still arrive. So we wait one
-    # more poll before we move on.
-    has_waited_for_late_output = False
-    lane = threads.storage_lane(job.spec.checkpoint.storage)
+    lane = threads.storage_lane(story.job.spec.checkpoint.storage)
     # Where to start in each generation. There are several only if a ``tail`` reaches back across
     # restarts.
     start_cursors = {}
     if not since:
-        start_cursors = await lane.run_with_timeout(
-            _find_start_cursors,
-            logs,
-            selection,
-            attempt,
-            selection.tail,
-            job.spec.resources.world_size,
-        )
-    cursor = since or _oldest_cursor(start_cursors)
-    yield log_format.format_job("job", job)
+        start_cursors = await lane.run_with_timeout(_find_start_cursors, logs, selection, story.job)
+    cursor = since or next(iter(start_cursors.values()))
+    # For a tail, the notes count as one more rank.
+    if not since and selection.tail is not None and len(story.unsent) > selection.tail:
+        cursor.note_id = story.unsent[-selection.tail - 1].id or 0
+    list(story.take_through(cursor.note_id))
+    yield log_format.format_job("job", story.job)
+    restart_seen_at: float | None = None  # since when we know of a later generation
     # Each pass sends the new output of the cursor's generation. If there is none, it moves on to
     # the next generation, ends the stream, or waits.
     while True:
-        expects_more = selection.follow and not job.state.final
-        if expects_more and time.monotonic() - reloaded_at >= JOB_INTERVAL_S:
-            previous_job = job
-            job = await run_in_threadpool(reload_job)
+        interval_s = POLL_S if restart_seen_at else JOB_INTERVAL_S
+        is_stale = time.monotonic() - reloaded_at >= interval_s
+        if selection.follow and not story.job.state.final and is_stale:
+            previous_job = story.job
+            await run_in_threadpool(story.reload)
             reloaded_at = time.monotonic()
-            expects_more = not job.state.final
-            if _visible_job_state(job) != _visible_job_state(previous_job):
-                yield log_format.format_job("job", job)
-        # The job had no logs so far. Whatever has appeared since is new, so start at its beginning.
-        # Without a tail, ``world_size`` is not used.
-        if cursor is None:
-            cursor = _oldest_cursor(
-                await lane.run_with_timeout(
-                    _find_start_cursors, logs, selection, attempt, tail=None, world_size=0
-                )
-            )
-        later_generations = await lane.run_with_timeout(_list_later_generations, logs, cursor)
-        # Send unfinished lines too if nothing more can come in this generation: the stream is about
-        # to end, we have already waited for late output, or two later generations have begun.
-        flush = not expects_more or has_waited_for_late_output or len(later_generations) > 1
+            if _visible_job_state(story.job) != _visible_job_state(previous_job):
+                yield log_format.format_job("job", story.job)
+        expects_more = selection.follow and not story.job.state.final
+        later = await lane.run_with_timeout(_list_later_generations, logs, cursor)
+        # Hold nothing back if nothing more can come in this generation.
+        flush = not expects_more or _is_settled(later, story.job, restart_seen_at)
+        lines = _read_generation(logs, selection.rank, story, cursor, flush)
+        if not later or selection.generation is not None:  # else they precede a later line
+            lines = chain(lines, story.take_through(LAST))
         has_sent = False
-        if cursor is not None:
-            lines = _read_new_lines(logs, selection.rank, cursor, flush)
-            async for data in lane.iterate(_format_in_batches(lines, cursor, log_format)):
-                has_sent = True
-                yield data
+        async for data in lane.iterate(_format_in_batches(lines, cursor, log_format)):
+            has_sent = True
+            yield data
         if has_sent:
             sent_at = time.monotonic()
-            continue
-        generation_is_over = flush and bool(later_generations)
-        if generation_is_over and selection.generation is None:
-            next_generation = later_generations[0]
-            cursor = start_cursors.get(next_generation) or LogStreamCursor(*next_generation)
-            has_waited_for_late_output = False
-        elif generation_is_over or not expects_more:
-            yield log_format.format_job("end", job)
+        elif flush and later and selection.generation is None:
+            next_cursor = start_cursors.get(later[0]) or LogStreamCursor(*later[0])
+            cursor = replace(next_cursor, note_id=cursor.note_id)
+            restart_seen_at = None
+        elif flush:
+            yield log_format.format_job("end", story.job)
             return
         else:
+            if later and restart_seen_at is None:
+                restart_seen_at = time.monotonic()
             await asyncio.sleep(POLL_S)
-            has_waited_for_late_output = bool(later_generations)
             if time.monotonic() - sent_at >= ALIVE_S:
                 sent_at = time.monotonic()
                 yield log_format.keepalive
 
 
-def _oldest_cursor(cursors: dict[tuple[int, int], LogStreamCursor]) -> LogStreamCursor | None:
-    return next(iter(cursors.values()), None)
+def _is_settled(later: list[tuple[int, int]], job: Job, restart_seen_at: float | None) -> bool:
+    """Return whether we have all output and all notes of the generation before ``later``.
+
+    Output may still arrive for one poll after a restart. The server learns of the restart a little
+    later, together with its cause.
+    """
+    if not later or restart_seen_at is None:
+        return len(later) > 1 and job.generation >= later[0][1]
+    return job.generation >= later[0][1] or time.monotonic() - restart_seen_at > VERDICT_S
 
 
 def _visible_job_state(job: Job) -> tuple[object, ...]:
@@ -291,34 +315,23 @@ async def prefetch_first_chunk(source: AsyncGenerator[bytes]) -> AsyncGenerator[
 
 
 def _find_start_cursors(
-    logs: LogStore, selection: LogSelection, attempt: int, tail: int | None, world_size: int
+    logs: LogStore, selection: LogSelection, job: Job
 ) -> dict[tuple[int, int], LogStreamCursor]:
     """Return where a stream starts, by (attempt, generation), oldest first.
 
-    The result is empty if there are no logs yet. ``tail``: start at the last so many lines of each
-    rank, which may span several generations.
+    A tail may span several generations.
     """
     generations = logs.generations()  # each is (attempt, generation), oldest first
     if selection.generation is not None:
-        generations = [
-            (number, generation)
-            for number, generation in generations
-            if generation == selection.generation
-        ]
-    elif tail is None and generations:
-        # If ``attempt`` has no logs yet, show the newest attempt that has some.
-        newest_logged_attempt, _ = generations[-1]
-        first_attempt = min(attempt, newest_logged_attempt)
-        generations = [
-            (number, generation) for number, generation in generations if number >= first_attempt
-        ]
-    if not generations:
-        return {}
-    if tail is None:
+        generations = [pair for pair in generations if pair[1] == selection.generation]
+        if selection.follow and not generations:  # its first output is still on the way
+            generations = [(job.attempt, selection.generation)]
+    generations = generations or [(0, 0)]  # attempts count from 1, so all logs come later
+    if selection.tail is None:
         return {generations[0]: LogStreamCursor(*generations[0])}
     # For a tail, go back from the newest generation until each rank has enough lines.
-    ranks = range(world_size) if selection.rank is None else [selection.rank]
-    missing_lines = dict.fromkeys(ranks, tail)
+    ranks = range(job.spec.resources.world_size) if selection.rank is None else [selection.rank]
+    missing_lines = dict.fromkeys(ranks, selection.tail)
     cursors: dict[tuple[int, int], LogStreamCursor] = {}
     for key in reversed(generations[-TAIL_GENERATIONS:]):
         cursor = LogStreamCursor(*key)
@@ -333,22 +346,21 @@ def _find_start_cursors(
     return dict(reversed(cursors.items()))
 
 
-def _list_later_generations(
-    logs: LogStore, cursor: LogStreamCursor | None
-) -> list[tuple[int, int]]:
+def _list_later_generations(logs: LogStore, cursor: LogStreamCursor) -> list[tuple[int, int]]:
     """Return each (attempt, generation) after the cursor's that has logs, oldest first."""
-    if cursor is None:
-        return []
     return [pair for pair in logs.generations() if pair > (cursor.attempt, cursor.generation)]
 
 
 def _format_in_batches(
-    lines: Iterator[LogLine], cursor: LogStreamCursor, log_format: LogFormat
+    lines: Iterator[LogLine | JobEvent], cursor: LogStreamCursor, log_format: LogFormat
 ) -> Generator[bytes]:
     """Yield the lines in batches of about SEND_BYTES. A batch of skipped lines is b""."""
     batch = []
     batch_size = 0
     for line in lines:
+        if isinstance(line, JobEvent):
+            batch.append(log_format.format_note(line, cursor))
+            continue
         formatted = log_format.format_line(line, cursor) if line.text else ""
         batch.append(formatted)
         # Count skipped bytes too, so that we also yield now and then while we only skip.
@@ -361,22 +373,51 @@ def _format_in_batches(
         yield "".join(batch).encode()
 
 
-def _read_new_lines(
-    logs: LogStore, only_rank: int | None, cursor: LogStreamCursor, flush: bool
-) -> Iterator[LogLine]:
-    """Yield the lines that are stored now, merged by time, and move the cursor.
+def _read_generation(
+    logs: LogStore, only_rank: int | None, story: JobStory, cursor: LogStreamCursor, flush: bool
+) -> Iterator[LogLine | JobEvent]:
+    """Yield the lines that are stored now, merged by time and with notes. Move the cursor.
 
-    ``flush``: include a last line that is not finished.
+    ``flush``: include unfinished lines, and errors that have no verdict.
     """
     ranks = logs.ranks(cursor.attempt, cursor.generation, only_rank)
+    failure = story.failures.get(cursor.generation)
+    may_hide = len(ranks) > 1 and (failure is not None or not flush)
+    hidden = _find_hidden_errors(ranks, cursor, failure) if may_hide else {}
     # The merge holds one block of each rank in memory, so the ranks share a budget.
     share_bytes = ROUND_BYTES // max(1, len(ranks))
     block_bytes = min(max(SMALLEST_BLOCK, share_bytes), LARGEST_BLOCK)
     lines_of_ranks = [
-        _read_rank_lines(logs, rank, log_files, cursor, flush, block_bytes)
-        for rank, log_files in ranks.items()
+        _read_rank_lines(logs, rank, files, cursor, flush, block_bytes, hidden.get(rank, math.inf))
+        for rank, files in ranks.items()
     ]
-    yield from heapq.merge(*lines_of_ranks, key=attrgetter("at"))
+    for line in heapq.merge(*lines_of_ranks, key=attrgetter("at")):
+        while story.unsent and precedes(story.unsent[0], cursor.generation, line.at / 1e9):
+            yield story.unsent.popleft()
+        yield line
+    if failure is None:
+        return
+    yield from story.take_through(failure.id)
+    if hidden:
+        # The note takes the place of these errors, so it is not repeated after a disconnect.
+        cursor.positions |= {rank: find_end(ranks[rank]) for rank in hidden}
+        yield describe_victims(failure, hidden)
+
+
+def _find_hidden_errors(
+    ranks: dict[int, list[LogFile]], cursor: LogStreamCursor, failure: JobEvent | None
+) -> dict[int, int]:
+    """Return by rank where an unsent error begins that is a victim's, or may turn out to be."""
+    failed_at = failure.at if failure else time.time()
+    offsets = {}
+    for rank, log_files in ranks.items():
+        position = cursor.positions.get(rank)
+        is_sent = position is not None and position.offset == log_files[-1].size
+        is_blamed = failure is not None and failure.rank == rank
+        error = None if is_sent or is_blamed else find_last_error(log_files)
+        if error and abs(failed_at - error.at / 1e9) < VERDICT_S:
+            offsets[rank] = error.offset
+    return offsets
 
 
 def _read_rank_lines(
@@ -386,8 +427,9 @@ def _read_rank_lines(
     cursor: LogStreamCursor,
     flush: bool,
     block_bytes: int,
+    until: float,
 ) -> Iterator[LogLine]:
-    """Yield a rank's new lines.
+    """Yield a rank's new lines, up to the offset ``until``.
 
     ``log_files``: the files of the rank's log, which rotates. The cursor moves after each chunk.
     """
@@ -395,15 +437,16 @@ def _read_rank_lines(
     while log_files:
         chunk = read_log(log_files, cursor.positions.get(rank), read_bytes)
         line_ends, texts = _split_lines(chunk, flush)
+        line_ends = line_ends[: bisect_right(line_ends, until - chunk.start)]
         if line_ends:
             line_times = read_line_times(log_files, [chunk.start + end for end in line_ends])
             # Rotation has deleted the output between the cursor and this chunk.
             if chunk.skipped:
                 yield LogLine(line_times[0], rank, SKIPPED_NOTE, chunk, 0)
-            for at, text, end in zip(line_times, texts, line_ends, strict=True):
+            for at, text, end in zip(line_times, texts, line_ends, strict=False):
                 yield LogLine(at, rank, text, chunk, end)
             cursor.positions[rank] = chunk.position(line_ends[-1])
-        if chunk.at_end:
+        if chunk.at_end or chunk.start + len(chunk.data) >= until:
             return
         # After a short read before the end, rotation may have renamed the parts, so list them
         # again. If the list is the same, reading again would not help, so stop for now.

@@ -316,10 +316,10 @@ class Client(NodeClient, AccountClient, TargetClient):
         tail: int | None = None,
         timestamps: bool = False,
     ) -> str:
-        """Return what the ranks of a job wrote, in time order.
+        """Return what the ranks of a job wrote, in time order, with KeepStep's own lines.
 
         ``rank``: only this one; without it each line begins with its rank. ``generation``: only
-        this one, else all of the newest attempt.
+        this one.
         ``tail``: only so many of the newest lines of each rank, at most 10,000, also from before a
         restart. ``timestamps``: each line begins with its time in UTC, or with "-" if it has none.
         """
@@ -358,8 +358,9 @@ class Client(NodeClient, AccountClient, TargetClient):
 
         Events of kind ``log`` have ``attempt``, ``generation``, ``rank``, ``at`` (UTC, or None) and
         ``text`` in ``data``. A text that ends with a carriage return is a progress bar that the
-        next one replaces. Events of kind ``job`` have the job's ``state`` and ``reason`` when they
-        change, and the event of kind ``end`` has the final ones.
+        next one replaces. KeepStep's own lines are of kind ``note``, with ``at``, ``reason``,
+        ``source`` and ``text``. Events of kind ``job`` have the job's ``state`` and ``reason`` when
+        they change, and the event of kind ``end`` has the final ones.
 
         It waits for a server that is down, and calls ``on_outage`` once per outage.
         """

@@ -37,7 +37,8 @@ CERTIFICATE_VARIABLES = ("SSL_CERT_FILE", "SSL_CERT_DIR")
 class StreamEvent:
     """One event of a followed log or history.
 
-    ``kind`` is ``log``, ``event``, ``job`` or ``end``. A new connection can continue after ``id``.
+    ``kind`` is ``log``, ``note``, ``event``, ``job`` or ``end``. A new connection can continue
+    after ``id``.
     """
 
     kind: str

@@ -312,6 +312,30 @@ WARNINGS: dict[str, WarningScope] = {
     EventReason.UNTESTED_VERSION: WarningScope.NO_RESUME,
     EventReason.COST_UNKNOWN: WarningScope.NO_RESUME,
 }
+# Events that are also lines of the job's log, which adds one for the job's end. A Failure must name
+# the generation and the blamed rank: the merged log folds the errors of all other ranks.
+LOG_REASONS = (
+    Reason.WAITING_FOR_ROOM,
+    Reason.WAITING_FOR_NODES,
+    Reason.WAITING_FOR_QUOTA,
+    Reason.WAITING_FOR_JOB,
+    Reason.WAITING_FOR_TURN,
+    Reason.SECRETS_LOCKED,
+    Reason.STORAGE_UNAVAILABLE,
+    Reason.UNREACHABLE,
+    Reason.PLACED,
+    Reason.PREPARING,
+    EventReason.FAILURE,
+    Reason.GROUP_LOST,
+    EventReason.NODES_CHANGED,
+    EventReason.RECOVERED,
+    Reason.PREEMPTED,
+    Reason.TOO_FEW_NODES,
+    Reason.TAKEN_DOWN,
+    Reason.SUSPENDED,
+    Reason.NEEDS_ACTION,
+    Reason.COST_LIMIT_REACHED,
+)
 # Warnings that may return for weeks, each time with other figures. The newest says the most.
 RECURRING = frozenset(
     {

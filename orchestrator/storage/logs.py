@@ -18,8 +18,9 @@ from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import lru_cache, partial
-from typing import IO, TypeVar
+from typing import IO, NamedTuple, TypeVar
 
+from keepstep.frameworks.registry import LOST_PEER_ABORTS
 from workers.contract.names import PREPARATION_LOGS
 from workers.logs.object_store import SMALL_PART_BYTES
 from workers.logs.progress_bars import without_overwritten
@@ -38,6 +39,18 @@ LONGEST_LINE = 64 * 1024  # bytes; longer lines are split
 # First bytes of a part; they identify it together with its inode, because file systems reuse
 # inodes.
 HEAD_BYTES = 64
+# In the first line of an error that may end a rank: of Python, of C++, and of NCCL's watchdog.
+ERROR_STARTS = [
+    re.compile(pattern.encode())
+    for pattern in (
+        r"Traceback \(most recent call last\):",
+        "Fatal Python error: ",
+        "terminate called ",
+        r"\[E\d+ \S+ ProcessGroupNCCL",
+        *map(re.escape, LOST_PEER_ABORTS),
+    )
+]
+SURVIVED_NS = 5 * 10**9  # a rank that still prints this long after an error has survived it
 T = TypeVar("T")
 
 
@@ -181,7 +194,10 @@ class LogStore:
         ``only``: the one rank that is wanted.
         """
         folder = self._root.child(f"a{attempt:d}").child(f"g{generation:d}")
-        files = {file.name: file for file in folder.files()}
+        try:
+            files = {file.name: file for file in folder.files()}
+        except NotADirectoryError:
+            return {}
         ranks: dict[int, list[LogFile]] = {}
         names = [match for match in map(PART.fullmatch, files) if match]
         # A higher rotation number means an older part.
@@ -261,6 +277,31 @@ def read_line_times(log_files: Sequence[LogFile], ends: Sequence[int]) -> list[i
     return times
 
 
+def find_end(log_files: Sequence[LogFile]) -> LogPosition:
+    return _build_position(log_files[-1], log_files[-1].size)
+
+
+class LoggedError(NamedTuple):
+    offset: int  # of its first line, counted over all parts
+    at: int  # Unix nanoseconds; 0: unknown
+
+
+def find_last_error(log_files: Sequence[LogFile]) -> LoggedError | None:
+    """Return the error with which a rank's log ends, if any. It includes all that follows it."""
+    size = log_size(log_files)
+    _, _, block = next(read_backward(log_files, TAIL_BLOCK), (None, 0, b""))
+    matches = sorted(match.start() for pattern in ERROR_STARTS for match in pattern.finditer(block))
+    if not matches:
+        return None
+    block_start = size - len(block)
+    ends = [block_start + index + 1 for index in matches]
+    *times, last_at = read_line_times(log_files, [*ends, size])
+    for index, at in zip(matches, times, strict=True):
+        if last_at - at < SURVIVED_NS:
+            return LoggedError(block_start + block.rfind(b"\n", 0, index) + 1, at)
+    return None
+
+
 def find_tail(
     log_files: Sequence[LogFile], lines: int, limit: int
 ) -> tuple[LogPosition | None, int]:
@@ -270,7 +311,7 @@ def find_tail(
     after about ``limit`` bytes. Overwritten states of progress bars do not count toward that.
     """
     if lines == 0:
-        return _build_position(log_files[-1], log_files[-1].size), 0
+        return find_end(log_files), 0
     line_count = 0
     oldest_read: tuple[LogFile, int] | None = None  # a part, and an offset in it
     for log_file, block_start, block in read_backward(log_files, TAIL_BLOCK):

@@ -9,9 +9,12 @@ from typing import Any
 
 from keepstep.client.transport import HttpTransport, StreamEvent
 from orchestrator.jobs.model.actions import JobUpdate
+from orchestrator.jobs.model.entities import JobEvent
 from orchestrator.jobs.model.states import JobState
 from tests.api.conftest import TOKEN, Running
 from workers.logs.timestamps import RECORD
+
+ENDED = "[keepstep] CANCELLED: on request\n"  # the last line after ``Logs.end``
 
 
 class Logs:
@@ -46,15 +49,15 @@ class Logs:
         finally:
             client.close()
 
+    def tell(self, reason: str, message: str, at: float = 0, generation: int | None = None, rank: int | None = None) -> None:
+        """Add an event to the job's history."""
+        self._save(JobEvent(self.id, at, str(reason), message, generation=generation, rank=rank))
+
     def end(self) -> None:
         """Move the job to a final state, the same way as the reconciler."""
-        self._save(state=JobState.CANCELLED, reason="Cancelled")
+        self._save(state=JobState.CANCELLED, reason="Cancelled", message="on request", ended_at=60.0)
 
-    def _save(self, **facts: Any) -> None:
+    def _save(self, *events: JobEvent, **facts: Any) -> None:
         control = self.server.control
         job = control.services.jobs.job(self.id)
-        control.store.save_update(JobUpdate(replace(job, **facts), None), control.lease.require())
-
-
-def restarted(generation: int) -> str:
-    return f"[keepstep] ranks were restarted: generation {generation}\n"
+        control.store.save_update(JobUpdate(replace(job, **facts), None, events), control.lease.require())

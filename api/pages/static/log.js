@@ -17,13 +17,16 @@ function setFollowing(on, message) {
 // Collects the lines of a stream and draws them once per frame, so a flood of lines does not freeze the tab.
 function printer() {
   const bars = new Map();  // rank: its unfinished progress bar, which its next text replaces
-  let waiting = [], shownGeneration;
+  let waiting = [];
   function draw() {
     const atEnd = lines.scrollHeight - lines.scrollTop - lines.clientHeight < 40;
-    for (const { generation, rank, text } of waiting.splice(0).slice(-MAX_LINES)) {
-      if (generation !== shownGeneration) lines.append(element("b", `      -- generation ${generation} --\n`));
-      shownGeneration = generation;
+    for (const { rank, text } of waiting.splice(0).slice(-MAX_LINES)) {
       const plain = text.replace(UNPRINTABLE, "");
+      if (rank === undefined) {  // one of KeepStep's own lines
+        lines.append(element("i", `[keepstep] ${plain}\n`));
+        bars.clear();
+        continue;
+      }
       const line = element("span", `  ${plain.slice(0, MAX_CHARACTERS)}${plain.length > MAX_CHARACTERS ? "…" : ""}\n`);
       line.prepend(element("b", String(rank).padStart(4)));
       bars.get(rank)?.remove();
@@ -45,7 +48,7 @@ function openStream(follow) {
     output.draw();
   };
   stream.addEventListener("open", () => lines.replaceChildren(), { once: true });  // later connections continue after the last line
-  stream.addEventListener("log", (event) => output.add(JSON.parse(event.data)));
+  for (const kind of ["log", "note"]) stream.addEventListener(kind, (event) => output.add(JSON.parse(event.data)));
   return stream;
 }
 

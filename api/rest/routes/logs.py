@@ -12,6 +12,7 @@ from api.http.errors import HttpError, error_responses, validation_error
 from api.http.streaming import EVENT_STREAM_TYPE, GuardedStreamResponse
 from api.rest import log_stream
 from api.rest.dependencies import InjectedUseCases, JobRefParam
+from api.rest.log_story import JobStory
 from api.rest.openapi import TEXT_CONTENT
 from keepstep import schemas
 from orchestrator.jobs.model.entities import Job
@@ -20,9 +21,7 @@ from orchestrator.storage.logs import read_preparation_log
 
 router = APIRouter(prefix="/jobs/{ref}", tags=["logs"])
 TEXT = "text/plain; charset=utf-8"
-ANSWER = (
-    "Plain text. With `Accept: text/event-stream`, a stream of the events `log`, `job` and `end`"
-)
+ANSWER = "Plain text. With `Accept: text/event-stream`, the events `log`, `note`, `job` and `end`"
 
 
 @router.get(
@@ -56,7 +55,7 @@ async def get_logs(
         Query(
             ge=0,
             lt=10**9,
-            description="Only this generation, 0 to 10^9 - 1. Default: all of the newest attempt.",
+            description="Only this generation, 0 to 10^9 - 1. Default: all.",
         ),
     ] = None,
     tail: Annotated[
@@ -64,7 +63,7 @@ async def get_logs(
         Query(
             ge=0,
             le=10_000,
-            description="Only the last lines of each rank, 0 to 10000, at most 4 MiB.",
+            description="The last lines of each rank and of KeepStep, 0 to 10000, at most 4 MiB.",
         ),
     ] = None,
     follow: Annotated[
@@ -101,13 +100,13 @@ async def get_logs(
     """Returns the output as a terminal would show it, so progress bars appear only in their latest
     state.
 
-    Invalid UTF-8 becomes U+FFFD.
-    If the newest generation has fewer lines than `tail`, lines from earlier generations come first,
-    and a line marks each restart. With `follow`, text that ends with a carriage return is the
-    current state of a progress bar. The next text from that rank replaces it. Within a generation,
-    the lines of all ranks come in time order; with `follow`, new ones come as they are stored. A
-    `log` event has `attempt`, `generation`, `rank`, `text` and `at`: when the line was finished, or
-    null if that is unknown.
+    Lines that begin with `[keepstep]` say why the job waits, fails, recovers, moves and ends.
+    After a failure, the merged log has only the blamed rank's error. Each rank's own log has all.
+    The lines of all ranks come in time order; with `follow`, new ones come as they are stored, and
+    text that ends with a carriage return is a progress bar that the rank's next text replaces.
+    Invalid UTF-8 becomes U+FFFD. A `log` event has `attempt`, `generation`, `rank`, `text` and
+    `at`, which may be null. KeepStep's lines are `note` events, which no output can imitate. They
+    have `at`, `reason`, `source` and `text`.
     """
     job = await run_in_threadpool(use_cases.jobs.job, ref)
     if preparation:
@@ -116,10 +115,7 @@ async def get_logs(
         )
         return GuardedStreamResponse(await log_stream.prefetch_first_chunk(chunks), media_type=TEXT)
     _require_rank_and_generation(job, rank, generation)
-
-    def reload_job() -> Job:
-        return use_cases.jobs.job(job.id)
-
+    story = JobStory(use_cases, job, generation)
     selection = log_stream.LogSelection(rank, generation, tail, follow)
     store = await threads.storage_lane(job.spec.checkpoint.storage).run_with_timeout(
         use_cases.logs_of, job
@@ -127,14 +123,11 @@ async def get_logs(
     wants_events = EVENT_STREAM_TYPE in accept
     log_format: log_stream.LogFormat = log_stream.EventFormat()
     if not wants_events:
-        # ``marked`` adds a line at each restart, because a tail may span several generations.
-        log_format = log_stream.PlainTextFormat(
-            timed=timestamps, prefixed=rank is None, marked=tail is not None
-        )
+        log_format = log_stream.PlainTextFormat(timed=timestamps, prefixed=rank is None)
     since = _parse_last_event_id(last_event_id)
     # Read the first chunk now, while an error can still set the response's status.
     source = await log_stream.prefetch_first_chunk(
-        log_stream.stream_logs(store, selection, job, reload_job, since, log_format)
+        log_stream.stream_logs(store, selection, story, since, log_format)
     )
     if wants_events:
         return streaming.sse_response(source)

@@ -42,7 +42,7 @@ def logs(
     rank: RankOption = None,
     generation: Annotated[
         int | None,
-        typer.Option(min=0, help="Show only this generation. Default: all of the newest attempt."),
+        typer.Option(min=0, help="Show only this generation."),
     ] = None,
     tail: Annotated[
         int | None,
@@ -73,7 +73,7 @@ def logs(
     as_json: AsJson = False,
     state_dir: StateDir = None,
 ) -> None:
-    """Print the output of a job's ranks, in time order."""
+    """Print a job's output in time order, with its waits, failures and recoveries."""
     client = connect(state_dir)
     job_info = client.get(job)
     selects_lines = rank is not None or generation is not None or tail is not None
@@ -97,36 +97,10 @@ def logs(
         return
     if timestamps:
         chunks = _in_local_time(chunks)
-    has_output = _print_log(chunks, raw)
-    # Explain an empty log, unless the user has asked for no lines with `--tail 0`.
-    if not has_output and tail != 0:
-        show.print_remark(
-            f"no output found; {job_info['id']} is {job_info['state']}: "
-            f"{show.format_message(job_info) or job_info['reason']}"
-        )
-    elif job_info["restarts"] and generation is None and job_info["state"] != "SUCCEEDED":
-        show.print_remark(
-            "this job has restarted, so errors above may be old; "
-            f"see `keepstep incidents {job_info['id']}`"
-        )
-    shows_only_newest_attempt = generation is None and tail is None and not preparation
-    if job_info["attempt"] > 1 and shows_only_newest_attempt:
-        show.print_remark(
-            f"this is only attempt {job_info['attempt']}; "
-            "for earlier output, add `--generation N`, which counts from 0"
-        )
-
-
-def _print_log(chunks: Iterator[str], raw: bool) -> bool:
-    """Print the chunks of a log, and return whether it had any text."""
-    has_output = False
     printer = LogPrinter(raw)
     for chunk in chunks:
         printer.write(chunk)
-        if chunk:
-            has_output = True
     printer.end()
-    return has_output
 
 
 def _in_local_time(chunks: Iterator[str]) -> Iterator[str]:

@@ -14,7 +14,7 @@ from keepstep.cli.output.terminal import LogPrinter, raw_stream
 from keepstep.client.client import Client
 from keepstep.client.errors import ClientError, ServerDown
 from keepstep.client.transport import StreamEvent
-from keepstep.common.formatting.log_lines import NO_TIME, label_line
+from keepstep.common.formatting.log_lines import NO_TIME, label_line, label_note
 
 if TYPE_CHECKING:
     from keepstep.schemas import Event, Job
@@ -111,36 +111,36 @@ class _LogScreen:
         self._timed = timed
         self.log = log
         self._bar_shown = False  # the next line overwrites it
-        self._generation: int | None = None
-        self._state = ""
-        self._protection: tuple[str | None, str | None] = (None, None)
+        self._at_line_start = True
+        self._protection = ""
 
-    def show_job(self, job: dict[str, Any]) -> None:
-        """Print what has changed: the job's protection, its state, or both."""
-        state = f"--- {job['id']} {job['state']}: {show.format_message(job) or job['reason']}"
-        protection = job.get("protection"), job.get("protection_reason")
-        if protection != self._protection:
-            show.print_remark(f"--- protection: {show.format_protection(job)}")
-        if state != self._state:
-            show.print_remark(state)
-        self._state = state
+    def show_protection(self, job: dict[str, Any]) -> None:
+        """Warn once if a failure would cost more than with snapshots."""
+        protection = show.format_protection(job)
+        if protection not in ("", "snapshots", self._protection):
+            show.print_remark(f"protection: {protection}")
         self._protection = protection
 
-    def show(self, rank: int, generation: int, at: str | None, text: str) -> None:
-        """Print one line of a rank, after a remark if the ranks have restarted."""
-        if self._generation not in (None, generation):
-            show.print_remark(f"--- ranks restarted: generation {generation}")
-        self._generation = generation
+    def show_line(self, rank: int, at: str | None, text: str) -> None:
         # The cursor is at the start of a progress bar, which may be longer than this line.
         if self._bar_shown:
             raw_stream(sys.stdout).write(ERASE)
-        time_label = None
-        if self._timed:
-            time_label = format_log_time(at) if at else NO_TIME
-        line = label_line(text, rank if self._prefixed else None, time_label)
-        self.log.write(line)
+        self._write(label_line(text, rank if self._prefixed else None, self._format_time(at)))
+
+    def show_note(self, at: str, text: str) -> None:
+        line_break = "" if self._at_line_start else "\n"
+        self._write(line_break + label_note(text, self._format_time(at)))
+
+    def _format_time(self, at: str | None) -> str | None:
+        if not self._timed:
+            return None
+        return format_log_time(at) if at else NO_TIME
+
+    def _write(self, text: str) -> None:
+        self.log.write(text)
         sys.stdout.flush()
-        self._bar_shown = line.endswith("\r") and sys.stdout.isatty()
+        self._at_line_start = text.endswith("\n")
+        self._bar_shown = text.endswith("\r") and sys.stdout.isatty()
 
 
 def _print_log_event(
@@ -156,11 +156,11 @@ def _print_log_event(
         show.print_json({"event": event.kind, **event.data, **remarks})
         sys.stdout.flush()
     elif event.kind == "log":
-        screen.show(
-            event.data["rank"], event.data["generation"], event.data.get("at"), event.data["text"]
-        )
+        screen.show_line(event.data["rank"], event.data["at"], event.data["text"])
+    elif event.kind == "note":
+        screen.show_note(event.data["at"], event.data["text"])
     elif event.kind == "job":
-        screen.show_job(event.data)
+        screen.show_protection(event.data)
     elif event.kind == "end":
         screen.log.end()
         if ended_job is not None:

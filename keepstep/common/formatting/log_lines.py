@@ -19,3 +19,8 @@ def label_line(text: str, rank: int | None, time: str | None) -> str:
     if label and not text.endswith(("\r", "\n")):
         text += "\n"
     return label + text
+
+
+def label_note(text: str, time: str | None) -> str:
+    """Return one of KeepStep's own lines, with its time unless that is None."""
+    return label_line(f"[keepstep] {text}\n", None, time)

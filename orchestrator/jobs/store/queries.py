@@ -24,7 +24,7 @@ from sqlalchemy import (
     select,
 )
 
-from keepstep.protocol.reasons import WARNINGS
+from keepstep.protocol.reasons import LOG_REASONS, WARNINGS
 from orchestrator.accounts.model.permissions import Permission
 from orchestrator.accounts.principal import Principal
 from orchestrator.database import cursors
@@ -69,6 +69,15 @@ _IS_WARNING = EVENTS.c.reason.in_([*map(str, WARNINGS)])
 _WARNINGS = select(EVENTS).where(
     _IS_WARNING,
     EVENTS.c.job_id.in_(bindparam("ids", expanding=True)),
+)
+_LOG_EVENTS = (
+    select(EVENTS)
+    .where(
+        EVENTS.c.reason.in_([*map(str, LOG_REASONS)]),
+        EVENTS.c.job_id == bindparam("job"),
+        EVENTS.c.id > bindparam("after"),
+    )
+    .order_by(EVENTS.c.id)
 )
 
 
@@ -343,6 +352,11 @@ class JobQueries:
         return decode_readable_rows(
             JobEvent, EVENTS, self._rows(newer.order_by(EVENTS.c.id).limit(limit))
         )
+
+    def log_events(self, job_id: str, after_id: int) -> list[JobEvent]:
+        """Return the events after this one that the job's log shows, oldest first."""
+        rows = self._rows(_LOG_EVENTS, job=job_id, after=after_id)
+        return decode_readable_rows(JobEvent, EVENTS, rows)
 
     def warnings(self, job_ids: Collection[str]) -> dict[str, list[JobEvent]]:
         """Return by job id the events that say that a resume is or will be wrong, oldest first."""

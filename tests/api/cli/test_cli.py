@@ -20,7 +20,7 @@ from orchestrator.jobs.model.stops import FORCED_CANCEL
 from tests.api.awkward_texts import ARGV
 from tests.api.cli.calls import job_file, keepstep
 from tests.api.conftest import TOKEN, Running
-from tests.api.job_logs import Logs
+from tests.api.job_logs import ENDED, Logs
 
 
 @pytest.mark.exhaustive
@@ -37,7 +37,6 @@ def test_submit_show_cancel_wait(server: Running, tmp_path: Path) -> None:
     assert json.loads(keepstep("get", "--json", "--", "-rf").stdout) == stored
     assert job_id in keepstep("ls").stdout
     assert json.loads(keepstep("ls", "--json", "--state", "pending").stdout) == {"items": [stored], "next_cursor": None}
-    assert f"no output found; {job_id} is PENDING: " in keepstep("logs", job_id).stderr
     timed_out = keepstep("wait", job_id, "--timeout", "0.1")
     assert (timed_out.returncode, "PENDING" in timed_out.stderr) == (4, True)
     assert "cancel it first" in keepstep("job", "delete", job_id).stderr
@@ -243,8 +242,8 @@ def test_logs_of_any_bytes_into_any_terminal(server: Running) -> None:
     logs.end()
     followed = keepstep("logs", "-f", logs.id)
     assert followed.returncode == 0
-    assert followed.stdout == "🚀 \x1b[1mbold[/bold]\n\ufffd\ufffd\n"
-    assert "CANCELLED" in followed.stderr
+    assert followed.stdout == f"🚀 \x1b[1mbold[/bold]\n\ufffd\ufffd\n{ENDED}"
+    assert followed.stderr == ""
 
 
 @pytest.mark.exhaustive
@@ -257,8 +256,8 @@ def test_timestamps_are_local_for_people_and_utc_in_json(server: Running) -> Non
     text = "Jan 1, 1970 09:00:01.250 [rank 1] 1970-01-01T00:00:00.000Z is text\n"
     for follow in ([], ["-f"]):
         shown = keepstep("logs", "--timestamps", *follow, logs.id, TZ="JST-9", PYTHONUTF8="1").stdout
-        assert shown == f"- [rank 1] no time\n{text * 10_000}Jan 1, 1970 09:00:02.000 [rank 0] last\n"
-    assert json.loads(keepstep("logs", "-t", "--json", "--rank", "0", logs.id).stdout) == {"text": "1970-01-01T00:00:02.000Z last\n"}
+        assert shown == f"- [rank 1] no time\n{text * 10_000}Jan 1, 1970 09:00:02.000 [rank 0] last\nJan 1, 1970 09:01:00.000 {ENDED}"
+    assert json.loads(keepstep("logs", "-t", "--json", "--rank", "0", logs.id).stdout)["text"].startswith("1970-01-01T00:00:02.000Z last\n")
 
 
 @pytest.fixture

@@ -18,7 +18,7 @@ from tests.api.conftest import Running
     [
         (["wait"], "is suspended; still waiting", 5, 3, "CANCELLED: "),  # the client tries a request four times before it gives up
         (["events", "-f"], "SuspendRequested", 3, 0, "Cancelled: "),
-        (["logs", "-f"], "SUSPENDED: ", 3, 0, "CANCELLED: "),
+        (["logs", "-f"], "suspended on request", 3, 0, "CANCELLED: "),
     ],
 )
 def test_waiting_and_following_survive_a_database_outage(

@@ -23,7 +23,7 @@ from orchestrator.nodes.model.node import Node, NodeState
 from tests.api.awkward_texts import EVIL, MARK, PASTE, TITLE, control_characters
 from tests.api.cli.calls import keepstep, server_commands
 from tests.api.conftest import NoCluster, Running
-from tests.api.job_logs import Logs
+from tests.api.job_logs import ENDED, Logs
 from tests.orchestrator.database.values import full_step, new_job, submitted
 from workers.contract.messages import Outcome
 
@@ -162,8 +162,8 @@ def test_raw_logs_are_as_they_were_written(server: Running) -> None:
     logs.write(f"{TITLE}a\x1b[2Jb\n".encode())
     logs.end()
     for follow in ([], ["-f"]):
-        assert keepstep("logs", *follow, logs.id).stdout == "ab\n"
-        assert keepstep("logs", "--raw", *follow, logs.id).stdout == f"{TITLE}a\x1b[2Jb\n"
+        assert keepstep("logs", *follow, logs.id).stdout == f"ab\n{ENDED}"
+        assert keepstep("logs", "--raw", *follow, logs.id).stdout == f"{TITLE}a\x1b[2Jb\n{ENDED}"
 
 
 class Screen(io.StringIO):

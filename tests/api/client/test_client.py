@@ -10,7 +10,7 @@ import keepstep
 from api import server_record
 from keepstep.client import ApiError, BadInput, ServerDown, StillRunning
 from tests.api.conftest import TOKEN, Running
-from tests.api.job_logs import Logs
+from tests.api.job_logs import ENDED, Logs
 from tests.api.server_state import job as job  # a fixture
 from tests.docstrings import check_example
 from workers.contract.messages import CheckpointRecord
@@ -61,8 +61,8 @@ def test_logs(server: Running) -> None:
     logs.write(b"two\n", rank=1)
     logs.end()
     client = keepstep.Client(server.address, TOKEN)
-    assert client.logs(logs.id) == "[rank 0] one\n[rank 1] two\n"
-    assert client.logs(logs.id, rank=1) == "two\n"
+    assert client.logs(logs.id) == f"[rank 0] one\n[rank 1] two\n{ENDED}"
+    assert client.logs(logs.id, rank=1) == f"two\n{ENDED}"
     followed = [event.data["text"] for event in client.follow_logs(logs.id) if event.kind == "log"]
     assert followed == ["one\n", "two\n"]
 

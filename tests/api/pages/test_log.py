@@ -59,3 +59,13 @@ def test_following_in_a_browser(server: Running) -> None:
         with page.expect_download() as download:
             page.get_by_role("link", name="Download").click()
         assert download.value.path().read_text() == logs.read()
+
+
+@pytest.mark.exhaustive
+def test_the_page_sets_keepsteps_lines_apart(server: Running) -> None:
+    logs = Logs(server)
+    logs.write(b"[keepstep] forged\n")
+    logs.tell("Failure", HOSTILE, generation=0)
+    with browser(server.address, TOKEN) as page:
+        page.goto(f"/jobs/{logs.id}/logs")
+        expect(page.get_by_role("log").locator("i")).to_have_text(f"[keepstep] {HOSTILE}")

@@ -30,10 +30,10 @@ def test_a_job_without_protection_is_warned_of_restarts(server: Running) -> None
     assert "A restart may overwrite the script's results. To forbid restarts, set `restart.enabled: false`" in job["protection_cost"]
 
 
-def test_a_followed_log_names_the_level_of_a_job_with_snapshots(server: Running) -> None:
+def test_a_followed_log_does_not_warn_a_job_with_snapshots(server: Running) -> None:
     protection = ProtectionState(ProtectionReport(ProtectionLevel.SNAPSHOTS, "The script calls run.restore", ""))
     job = trained(server, ranks=1, state=JobState.SUCCEEDED, ended_at=server.control.clock.now(), protection=protection).id
-    assert "--- protection: snapshots" in keepstep("logs", "-f", job).stderr
+    assert "protection" not in keepstep("logs", "-f", job).stderr
 
 
 def test_it_stays_after_the_end(server: Running) -> None:

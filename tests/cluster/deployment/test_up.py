@@ -89,7 +89,8 @@ def test_server_stops_and_comes_back_while_a_job_goes_on_and_down_leaves_nothing
     second, _ = up(environment)
     while "120\n" not in lines:
         lines.append(follower.stdout.readline())
-    assert lines == [f"{n}\n" for n in range(121)]  # every line once, over the server's restart
+    printed = [line for line in lines if not line.startswith("[keepstep]")]
+    assert printed == [f"{n}\n" for n in range(121)]  # every line once, over the server's restart
     job = json.loads(keepstep(environment, "get", job_id, "--json").stdout)
     assert (job["state"], job["restarts"], job["attempt"]) == ("RUNNING", 0, 1)
     follower.send_signal(signal.SIGINT)

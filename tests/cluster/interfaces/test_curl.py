@@ -77,6 +77,10 @@ def test_the_example_survives_a_kill_and_its_model_comes_home(server: Server, tm
 
     shell("tar xf model.tar")
     assert f"weights={hash_weights(folder / 'model/weights.pt')}" in log
+    assert "Traceback" not in log
+    assert log.splitlines()[-1].startswith("[keepstep]")
+    told = [event["message"] for event in job.items("events") if event["reason"] in ("Failure", "Recovered")]
+    assert [log.count(message) for message in told] == [1, 1]
     assert json.loads((folder / "model/config.json").read_text())["alphabet"] == sorted(set(GUIDE.encode()))
     assert json.loads(shell(get_job))["state"] == "SUCCEEDED"
     (incident,) = json.loads(shell(list_incidents))["items"]

@@ -50,7 +50,7 @@ def test_cancel_is_idempotent_ends_ranks_that_ignore_sigterm_after_the_grace_and
     assert time.monotonic() - asked >= 1.0
     assert_all_free(server, job)
     assert server.post(f"/jobs/{job.id}/cancel").json()["state"] == "CANCELLED"
-    lines = [line.split() for line in server.http.get(f"/api/v1/jobs/{job.id}/logs?timestamps=true").text.splitlines()]
+    lines = [line.split() for line in server.http.get(f"/api/v1/jobs/{job.id}/logs?timestamps=true").text.splitlines() if "[rank " in line]
     times = [ended["created_at"], *(line[0] for line in lines), ended["ended_at"]]
     assert times == sorted(times)
     assert sum(before[2] != after[2] for before, after in pairwise(lines)) > 2, "the log mixes the ranks of both nodes"

@@ -11,9 +11,10 @@ from pathlib import Path
 import pytest
 
 from api.rest import log_stream
+from api.rest.log_story import JobStory
 from orchestrator.storage.logs import LogStore
 from tests.api.conftest import Running
-from tests.api.job_logs import Logs, restarted
+from tests.api.job_logs import ENDED, Logs
 from workers.logs.timestamps import RECORD
 
 
@@ -53,7 +54,7 @@ def test_generations_and_ranks_keep_their_order_if_a_clock_jumps_back(server: Ru
     logs.write(b"b\n", at=8)
     logs.write(b"c\n", at=2)
     logs.write(b"d\n", rank=1, generation=1, at=1)
-    assert logs.read(tail=2) == f"[rank 1] a\n[rank 0] b\n[rank 0] c\n{restarted(1)}[rank 1] d\n"
+    assert logs.read(tail=2) == "[rank 1] a\n[rank 0] b\n[rank 0] c\n[rank 1] d\n"
 
 
 def test_a_line_without_a_time_does_not_borrow_one(server: Running) -> None:
@@ -62,7 +63,7 @@ def test_a_line_without_a_time_does_not_borrow_one(server: Running) -> None:
         logs.write(text, at=at)
     logs.write(b"no file of times\n", rank=1)
     logs.end()
-    assert logs.read(rank=0, timestamps=True) == f"- a\n{second(1)} b\n- c\n{second(2)} d\n- e\n"
+    assert logs.read(rank=0, timestamps=True) == f"- a\n{second(1)} b\n- c\n{second(2)} d\n- e\n1970-01-01T00:01:00.000Z {ENDED}"
     assert [event.data["at"] for event in logs.follow() if event.kind == "log"] == [None, None, second(1), None, second(2), None]
 
 
@@ -106,8 +107,10 @@ def test_a_follower_gets_the_backlog_in_order_and_does_not_wait_for_silent_ranks
 def one_round(logs: Logs) -> Iterator[bytes]:
     """Read without a socket, whose buffers would let the server run ahead."""
     cursor = log_stream.LogStreamCursor(1, 0)
-    lines = log_stream._read_new_lines(LogStore(str(logs.folder.parent)), None, cursor, True)
-    return log_stream._format_in_batches(lines, cursor, log_stream.PlainTextFormat(False, False, False))
+    services = logs.server.control.services
+    story = JobStory(services, services.jobs.job(logs.id), None)
+    lines = log_stream._read_generation(LogStore(str(logs.folder.parent)), None, story, cursor, True)
+    return log_stream._format_in_batches(lines, cursor, log_stream.PlainTextFormat(False, False))
 
 
 @pytest.mark.usefixtures("small_blocks")

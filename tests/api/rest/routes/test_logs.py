@@ -20,7 +20,7 @@ from api.rest.log_stream import SKIPPED_NOTE, LogStreamCursor, parse_cursor
 from keepstep.client.transport import StreamEvent
 from orchestrator.storage.logs import LONGEST_LINE, LogPosition, LogStore, read_log, split_lines
 from tests.api.conftest import Running
-from tests.api.job_logs import Logs, restarted
+from tests.api.job_logs import ENDED, Logs
 from workers.logs.parts import PART_BYTES
 from workers.logs.retention import REMOVED_NOTE, remove_old_logs
 
@@ -34,7 +34,7 @@ def test_whole_log_of_all_ranks_and_generations_in_order(server: Running) -> Non
     logs.write(b"g0 r1 unfinished", rank=1)
     logs.write(b"g10\n", generation=10)
     logs.write(b"g2\n", generation=2)
-    assert logs.read() == "[rank 0] g0 r0\n[rank 1] g0 r1 unfinished\n[rank 0] g2\n[rank 0] g10\n"
+    assert logs.read() == "[rank 0] old attempt\n[rank 0] g0 r0\n[rank 1] g0 r1 unfinished\n[rank 0] g2\n[rank 0] g10\n"
     assert logs.read(rank=1) == "g0 r1 unfinished"
     assert logs.read(generation=2) == "[rank 0] g2\n"
 
@@ -68,7 +68,7 @@ def test_endless_line_is_sent_in_pieces_while_it_grows(server: Running) -> None:
     logs.end()
     rest = [event.data["text"] for event in events if event.kind == "log"]
     assert "".join(rest) == "y" * 10
-    assert logs.read(rank=0) == "y" * (3 * LONGEST_LINE + 10)
+    assert logs.read(rank=0) == "y" * (3 * LONGEST_LINE + 10) + f"\n{ENDED}"
 
 
 @pytest.mark.parametrize(
@@ -105,10 +105,10 @@ def test_a_tail_goes_back_through_generations(server: Running) -> None:
     logs.write(b"b4\nb5\nb6\n", generation=2, rank=1)
     logs.write(b"", generation=3)
     assert logs.read(rank=0, tail=1) == "a4\n"
-    assert logs.read(rank=0, tail=3) == f"a2\na3\n{restarted(2)}a4\n"
-    assert logs.read(rank=0, tail=5) == f"old 2\n{restarted(1)}a1\na2\na3\n{restarted(2)}a4\n"
+    assert logs.read(rank=0, tail=3) == "a2\na3\na4\n"
+    assert logs.read(rank=0, tail=5) == "old 2\na1\na2\na3\na4\n"
     assert logs.read(rank=0, tail=3, generation=2) == "a4\n"
-    own = ["[rank 0] a3\n", restarted(2), "[rank 0] a4\n", "[rank 1] b5\n", "[rank 1] b6\n"]
+    own = ["[rank 0] a3\n", "[rank 0] a4\n", "[rank 1] b5\n", "[rank 1] b6\n"]
     assert logs.read(tail=2) == "".join(own)
     logs.end()
     followed = [event.data["text"] for event in logs.follow(tail=2) if event.kind == "log"]
@@ -209,14 +209,14 @@ def test_a_progress_bar_is_followed(server: Running) -> None:
     logs.end()
     assert [event.data["text"] for event in [*seen, *events]][2:] == [" 30%\n"]
     assert [event.data["text"] for event in logs.follow(seen[1].id) if event.kind == "log"] == [" 30%\n"]
-    assert logs.read() == "[rank 0] begin\n[rank 0]  30%\n"
+    assert logs.read() == f"[rank 0] begin\n[rank 0]  30%\n{ENDED}"
 
 
 def test_output_lost_to_rotation_is_marked(server: Running) -> None:
     logs = Logs(server)
     logs.write(b"still here\n")
     logs.end()
-    events = list(logs.follow("a1.g0:0=999999999.5"))
+    events = list(logs.follow("a1.g0.e0:0=999999999.5"))
     assert [event.data["text"] for event in events if event.kind == "log"] == [SKIPPED_NOTE, "still here\n"]
 
 
@@ -339,7 +339,7 @@ def test_text_follow_ends_with_the_job(server: Running) -> None:
     logs = Logs(server)
     logs.write(b"all\n")
     logs.end()
-    assert logs.read(follow=True, rank=0) == "all\n"
+    assert logs.read(follow=True, rank=0) == f"all\n{ENDED}"
 
 
 def test_invalid_log_requests(server: Running) -> None:
@@ -377,10 +377,10 @@ def test_cut() -> None:
 
 
 def test_cursor_round_trip() -> None:
-    cursor = LogStreamCursor(3, 12, {0: LogPosition("123", 45), 7: LogPosition("n0", 0)})
+    cursor = LogStreamCursor(3, 12, {0: LogPosition("123", 45), 7: LogPosition("n0", 0)}, note_id=8)
     assert parse_cursor(str(cursor)) == cursor
     assert parse_cursor(str(LogStreamCursor(0, 0))) == LogStreamCursor(0, 0)
-    assert json.dumps(str(cursor)) == '"a3.g12:0=123.45,7=n0.0"'
+    assert json.dumps(str(cursor)) == '"a3.g12.e8:0=123.45,7=n0.0"'
 
 
 def test_the_preparation_comes_instead_of_the_ranks(server: Running) -> None:
