@@ -7,11 +7,9 @@ from fastapi import APIRouter, Depends, FastAPI
 from api.pages import assets, error_pages, forms, rendering, time_zone
 from api.pages.routes import (
     curves,
-    files,
     job,
     job_actions,
     job_list,
-    log,
     login,
     nodes,
     submit,
@@ -21,12 +19,10 @@ from api.pages.routes import (
 
 ROUTERS: tuple[APIRouter, ...] = (
     job.router,
-    files.router,
     login.router,
     job_list.router,
     nodes.router,
     job_actions.router,
-    log.router,
     submit.router,
     teams.router,
     usage.router,

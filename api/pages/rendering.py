@@ -38,6 +38,7 @@ TEMPLATES = Environment(
     auto_reload=False,
 )
 TEMPLATES.filters.update({each.__name__: each for each in FILTERS})
+TEMPLATES.policies["json.dumps_kwargs"] = {"separators": (",", ":")}
 TEMPLATES.filters["amount"] = format_amount
 TEMPLATES.filters["speed"] = format_speed
 TEMPLATES.tests["ended"] = lambda job: job["state"] in FINAL

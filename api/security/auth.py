@@ -56,7 +56,7 @@ OPEN_PATHS = frozenset(
     }
 )
 ASSETS = ("/docs/", "/static/")  # contain only stylesheets, scripts and icons
-PAGES = re.compile(r"/$|/(jobs|curves|usage|nodes|projects|admin|audit|submit|login|logout)(/|$)")
+PAGES = re.compile(r"/$|/(jobs|curves|usage|nodes|projects|audit|submit|login|logout)(/|$)")
 PRINCIPAL = "keepstep.principal"  # key in the scope of an authenticated request
 # Key in the scope of a joining machine's request: the admin who has created its token.
 ISSUER = "keepstep.issuer"

@@ -64,7 +64,7 @@ TABLE: dict[str, tuple[Permission, str]] = {
     "POST /login-links": (VIEW, "LoginLink"),
     "POST /logout": (VIEW, "Logout"),
     "GET /metrics": (MONITOR, ""),
-    **{f"GET /{path}": (ADMINISTER, "") for path in ("users", "audit", "audit/export", "admin")},
+    **{f"GET /{path}": (ADMINISTER, "") for path in ("users", "audit", "audit/export")},
     **{f"GET /{path}": (VIEW, "") for path in ("", "me", "tokens", "usage", "cluster", "status")},
     "GET /curves": (VIEW, ""),
     **{

@@ -38,7 +38,7 @@ def upgrade() -> None:
     _turn_uploads_into_paths()
     op.execute("ALTER TABLE jobs DROP COLUMN estimated_start_at")
     _merge_node_columns()
-    _merge_gpu_samples()
+    _replace_gpu_samples()
     op.drop_index("ix_jobs_references_recorded")
     op.execute("ALTER TABLE jobs DROP COLUMN references_recorded")
     _merge_stop_columns()
@@ -214,7 +214,7 @@ def _rename_wish(part: dict[str, Any]) -> dict[str, Any]:
     return part
 
 
-def _merge_gpu_samples() -> None:
+def _replace_gpu_samples() -> None:
     op.create_table(
         "gpu_samples",
         sa.Column("node", sa.Text),
@@ -226,10 +226,7 @@ def _merge_gpu_samples() -> None:
         sa.UniqueConstraint("node", "slot", name="uq_gpu_samples_node_slot"),
         sa.UniqueConstraint("job_id", "slot", name="uq_gpu_samples_job_id_slot"),
     )
-    for table, column, owners in (("node_gpu_samples", "node", "name FROM nodes"), ("job_gpu_samples", "job_id", "id FROM jobs")):
-        op.execute(
-            f"INSERT INTO gpu_samples ({column}, slot, sample) SELECT owner, slot, sample FROM {table} WHERE owner IN (SELECT {owners})"
-        )
+    for table in ("node_gpu_samples", "job_gpu_samples"):  # they know no single GPU
         op.drop_table(table)
 
 

@@ -71,6 +71,3 @@ def test_a_bundle_keeps_its_owners(tmp_path: Path) -> None:
     assert upgrade_with(tmp_path, change, query) == ["project:vision", "user:ada"]
 
 
-def test_a_job_keeps_its_history_of_gpu_use(tmp_path: Path) -> None:
-    change = "INSERT INTO job_gpu_samples VALUES ('job-kepdhrrybjeb', 123456, '{}')"
-    assert upgrade_with(tmp_path, change, "SELECT job_id FROM gpu_samples WHERE slot = 123456") == ["job-kepdhrrybjeb"]

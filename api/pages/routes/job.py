@@ -1,65 +1,58 @@
-"""The page of one job, its long lists, and the page of one incident.
+"""The tabs of one job, and the page of one incident.
 
-An attempt is one placement of the job on nodes, and an incident is one failure with its recovery.
-The job's ledger has its attempts, each with its time and cost. An open page polls: its script
-fetches the page again every few seconds.
+Each tab has its own address, below the same head. An open page polls: its script fetches the page
+again every few seconds.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from contextlib import suppress
-from datetime import datetime
 from functools import partial
 from typing import Annotated, Any
 
 from fastapi import APIRouter, Query, Request, Response
 from fastapi.concurrency import run_in_threadpool
+from pydantic import BeforeValidator, NonNegativeInt
 
 from api.http import threads
 from api.http.pagination import paginate
 from api.pages import rendering
-from api.pages.charts import bars, strips
-from api.pages.charts.timeline import SHAPES, TimelinePoint, draw_timeline
+from api.pages.formats import LAST_TIME
 from api.pages.views import incidents as incident_words
-from api.pages.views import performance
-from api.pages.views.gpu_chart import build_gpu_chart
+from api.pages.views import job_chart, performance
+from api.pages.views.gpu_chart import GpuSignal, build_heat_map
 from api.pages.views.job_actions import list_job_actions
-from api.pages.views.timeline import (
-    TimelineCurve,
-    TimeRange,
-    build_timeline,
-    choose_main_metric,
-    list_time_ranges,
-)
+from api.pages.views.job_chart import MetricCurve, TimeSpan
 from api.rest.dependencies import CursorParam, IncidentNumberParam, InjectedUseCases, JobRefParam
+from api.rest.routes.files import STORAGE
 from api.rest.serializers.costs import serialize_totals
 from api.rest.serializers.jobs import (
-    serialize_attempt,
     serialize_checkpoint,
     serialize_event,
     serialize_incidents,
     serialize_jobs,
     serialize_rank,
 )
-from orchestrator.costs.service.costs import JobLedger
-from orchestrator.errors import RefusedError, Unavailable
-from orchestrator.jobs.model.entities import Attempt, Job
+from keepstep.protocol.status_page import MAX_STEP
+from orchestrator.errors import Unavailable
+from orchestrator.jobs.model.entities import Job
 from orchestrator.jobs.model.states import JobState
-from orchestrator.storage.files import JobFileEntry
 from orchestrator.storage.metric_history import MetricHistory
 from orchestrator.use_cases import UseCases
-from workers.contract.messages import Incident
 
-# Rows on the job's page, and on the page of a list.
-OVERVIEW_ROWS = 5
 LIST_ROWS = 50
-TIMELINE_POINTS = 400
-TIMELINE_CHECKPOINTS = 200
+FILE_ROWS = 200
+CURVE_POINTS = 400
+MARKED_INCIDENTS = 200  # the newest in a chart's range
 # How long to wait for storage. If the curve is too slow for the first paint, a poll adds it.
 FIRST_WAIT_S = 0.5
 POLL_WAIT_S = 3.0
 router = APIRouter(prefix="/jobs/{ref}")
+SecondsParam = Annotated[float, Query(ge=0, le=LAST_TIME, description="Seconds, 0 or more.")]
+OptionalNumberParam = Annotated[
+    NonNegativeInt | None,
+    BeforeValidator(lambda text: text or None),
+    Query(description="0 or more; empty means all."),
+]
 
 
 def render_job_page(
@@ -73,27 +66,36 @@ def render_job_page(
         job=answer,
         actions=list_job_actions(job),
         currency=use_cases.costs.currency,
-        few=OVERVIEW_ROWS,
-        bars=bars,
-        shapes=SHAPES,
         performance=performance,
         words=incident_words,
         **values,
     )
 
 
-def render_job_list(
-    request: Request,
-    use_cases: UseCases,
-    job: Job,
-    kind: str,
-    rows: Sequence[object],
-    next_cursor: str | None,
-    **values: Any,
+def _render_tab(
+    request: Request, use_cases: UseCases, job: Job, tab: str, /, **values: Any
 ) -> Response:
-    """Render one page of a job's list. ``kind`` names a macro in ``job/tables.html``."""
-    values |= {"kind": kind, "rows": rows, "following": next_cursor}
-    return render_job_page(request, use_cases, job, "job/list.html", **values)
+    """Render the job's head, and the template ``tab`` below it."""
+    ledger = use_cases.costs.ledger(job)
+    incidents = use_cases.queries.brief_incidents(job.id)
+    reports = sorted(ledger.newest.ranks if ledger.newest else (), key=lambda report: report.rank)
+    checkpoints, _ = use_cases.queries.checkpoints(job.id, LIST_ROWS, None)
+    intact = (serialize_checkpoint(each) for each in checkpoints if each.problem is None)
+    return render_job_page(
+        request,
+        use_cases,
+        job,
+        f"job/tabs/{tab}.html",
+        tab=tab,
+        ledger=ledger,
+        totals=serialize_totals(ledger.totals, use_cases.costs.currency),
+        ranks=[serialize_rank(report) for report in reports],
+        main_metric=job_chart.choose_main_metric(job.metrics),
+        incident_count=len(incidents),
+        last_incident=next(iter(serialize_incidents(use_cases, job.id, incidents[-1:])), None),
+        newest_checkpoint=next(intact, None),
+        **values,
+    )
 
 
 @router.get("")
@@ -102,54 +104,86 @@ async def job_page(
     use_cases: InjectedUseCases,
     ref: JobRefParam,
     metric: str = "",
-    span: Annotated[str, Query(alias="range")] = "all",
+    gpu: GpuSignal = "use",
+    last: SecondsParam = 0,
+    since: SecondsParam = 0,
+    until: SecondsParam = LAST_TIME,
 ) -> Response:
-    """Show a job's overview.
+    """Show a job's charts: its ``last`` seconds, or from the Unix time ``since`` to ``until``.
 
-    An unknown metric or range shows the default, because both come and go while a job runs.
+    An unknown metric shows the default, because metrics come and go while a job runs.
     """
     job = await run_in_threadpool(use_cases.jobs.job, ref)
-    ledger, incidents = await run_in_threadpool(_read_records, use_cases, job)
-    attempts = [attempt for attempt, _ in ledger.attempts]
-    time_ranges = (
-        list_time_ranges(job, attempts, incidents, use_cases.clock.now()) if attempts else {}
-    )
-    if span not in time_ranges:
-        span = "all"
-    # The curve comes from storage, which may be slow. The first load waits only briefly, because a
-    # later poll can add the curve.
-    curve = TimelineCurve()
-    if attempts:
-        since = None if span == "all" else time_ranges[span].axis.low
-        read = partial(_read_curve, use_cases.metrics_of(job), metric, since)
-        wait_s = POLL_WAIT_S if rendering.is_poll(request) else FIRST_WAIT_S
-        try:
-            curve = await threads.storage_lane(job.spec.checkpoint.storage).run_within(wait_s, read)
-        except Unavailable as error:
-            curve = TimelineCurve(problem=str(error))
-    outputs = await _list_outputs(use_cases, job)
-    return await run_in_threadpool(
-        _render_overview,
-        request,
-        use_cases,
-        job,
-        ledger,
-        incidents,
-        curve,
-        time_ranges,
-        span,
-        outputs,
-    )
+    attempts = await run_in_threadpool(lambda: use_cases.queries.attempts(job.id, brief=True))
+    suspended_at = job.suspended_at if job.state is JobState.SUSPENDED else None
+    end = job.ended_at or suspended_at or use_cases.clock.now()
+    whole_run = TimeSpan(attempts[0].created_at if attempts else end, end)
+    span = TimeSpan(max(whole_run.start, end - last if last else since), min(end, until))
+    if span.start >= span.end:
+        span = whole_run
+    wait_s = POLL_WAIT_S if rendering.is_poll(request) else FIRST_WAIT_S
+    read = partial(_read_curve, use_cases.metrics_of(job), metric, span)
+    try:
+        curve = await threads.storage_lane(job.spec.checkpoint.storage).run_within(wait_s, read)
+    except Unavailable as error:
+        curve = MetricCurve(problem=str(error))
+
+    def render() -> Response:
+        gpus = build_heat_map(use_cases.queries.gpu_history(job.id), gpu, *span)
+        earlier = [one for one in use_cases.queries.brief_incidents(job.id) if one.at <= span.end]
+        incidents = serialize_incidents(use_cases, job.id, earlier[-MARKED_INCIDENTS:])
+        return _render_tab(
+            request,
+            use_cases,
+            job,
+            "overview",
+            figure=job_chart.build_job_chart(span, curve, gpus, attempts, incidents, job.id),
+            curve=curve,
+            menu=job_chart.list_menu(curve.names, curve.name),
+            incidents=incidents,
+            gpu=gpu,
+            last=last,
+            span=span,
+            whole_run=whole_run,
+        )
+
+    return await run_in_threadpool(render)
 
 
-async def _list_outputs(use_cases: UseCases, job: Job) -> list[JobFileEntry]:
-    """Return the stored outputs of a job that has succeeded; none if its storage fails."""
-    if job.spec.outputs and job.state is JobState.SUCCEEDED:
-        with suppress(Unavailable, RefusedError):  # the list of all files shows the error
-            return await threads.storage_lane(job.spec.checkpoint.storage).run_within(
-                POLL_WAIT_S, lambda: use_cases.files_of(job).list_files_below("outputs")
-            )
-    return []
+def _read_curve(history: MetricHistory, wanted_metric: str, span: TimeSpan) -> MetricCurve:
+    """Read the points of one metric within ``span``, and their two neighbors.
+
+    The history can be read only by steps. So a first read of the whole curve finds the steps around
+    ``span``, and a second one spends all its points on those between.
+    """
+    names = history.names()
+    name = wanted_metric if wanted_metric in names else job_chart.choose_main_metric(names)
+    if name is None:
+        return MetricCurve()
+
+    def read(first: int, last: int) -> list[job_chart.CurvePoint]:
+        curves = history.curves([name], first, last, CURVE_POINTS)
+        return job_chart.parse_points(curves.get(name, []))
+
+    points = read(0, MAX_STEP)
+    first = max((point.step for point in points if point.at < span.start), default=0)
+    last = min((point.step for point in points if point.at > span.end), default=MAX_STEP)
+    if (first, last) != (0, MAX_STEP):
+        points = read(first, last)
+    return MetricCurve(name, names, points)
+
+
+@router.get("/logs")
+def log_page(
+    request: Request,
+    use_cases: InjectedUseCases,
+    ref: JobRefParam,
+    rank: OptionalNumberParam = None,
+    generation: OptionalNumberParam = None,
+) -> Response:
+    """Show the frame of the log. Its script loads the lines from the REST API."""
+    wanted = {"rank": rank, "generation": generation}
+    return _render_tab(request, use_cases, use_cases.jobs.job(ref), "logs", wanted=wanted)
 
 
 @router.get("/incidents")
@@ -157,34 +191,22 @@ def incidents_page(
     request: Request, use_cases: InjectedUseCases, ref: JobRefParam, cursor: CursorParam = None
 ) -> Response:
     job = use_cases.jobs.job(ref)
-    newest_first = use_cases.queries.brief_incidents(job.id)[::-1]
-    page, next_cursor = paginate(newest_first, LIST_ROWS, cursor)
+    page, following = paginate(use_cases.queries.brief_incidents(job.id)[::-1], LIST_ROWS, cursor)
     rows = serialize_incidents(use_cases, job.id, page)
-    return render_job_list(request, use_cases, job, "incidents", rows, next_cursor)
+    return _render_tab(request, use_cases, job, "incidents", rows=rows, following=following)
 
 
-@router.get("/attempts")
-def attempts_page(
-    request: Request, use_cases: InjectedUseCases, ref: JobRefParam, cursor: CursorParam = None
-) -> Response:
-    job = use_cases.jobs.job(ref)
-    newest_first = use_cases.costs.ledger(job).attempts[::-1]
-    page, next_cursor = paginate(newest_first, LIST_ROWS, cursor)
-    rows = [
-        (serialize_attempt(attempt), serialize_totals(totals, use_cases.costs.currency))
-        for attempt, totals in page
-    ]
-    return render_job_list(request, use_cases, job, "attempts", rows, next_cursor)
+@router.get("/goodput")
+def goodput_page(request: Request, use_cases: InjectedUseCases, ref: JobRefParam) -> Response:
+    return _render_tab(request, use_cases, use_cases.jobs.job(ref), "goodput")
 
 
 @router.get("/ranks")
 def ranks_page(
     request: Request, use_cases: InjectedUseCases, ref: JobRefParam, cursor: CursorParam = None
 ) -> Response:
-    job = use_cases.jobs.job(ref)
-    values = _describe_ranks(use_cases.queries.attempt(job.id, job.attempt))
-    rows, next_cursor = paginate(values["ranks"], 2 * LIST_ROWS, cursor)
-    return render_job_list(request, use_cases, job, "ranks", rows, next_cursor, **values)
+    select_page = partial(paginate, limit=2 * LIST_ROWS, cursor=cursor)
+    return _render_tab(request, use_cases, use_cases.jobs.job(ref), "ranks", paginate=select_page)
 
 
 @router.get("/checkpoints")
@@ -192,9 +214,23 @@ def checkpoints_page(
     request: Request, use_cases: InjectedUseCases, ref: JobRefParam, cursor: CursorParam = None
 ) -> Response:
     job = use_cases.jobs.job(ref)
-    page, next_cursor = use_cases.queries.checkpoints(job.id, LIST_ROWS, cursor)
+    page, following = use_cases.queries.checkpoints(job.id, LIST_ROWS, cursor)
     rows = [serialize_checkpoint(checkpoint) for checkpoint in page]
-    return render_job_list(request, use_cases, job, "checkpoints", rows, next_cursor)
+    return _render_tab(request, use_cases, job, "checkpoints", rows=rows, following=following)
+
+
+@router.get("/files")
+async def files_page(
+    request: Request, use_cases: InjectedUseCases, ref: JobRefParam, cursor: CursorParam = None
+) -> Response:
+    def render() -> Response:
+        job = use_cases.jobs.job(ref)
+        # A poll updates only the head, because listing a folder can take long.
+        files = [] if rendering.is_poll(request) else use_cases.files_of(job).list_files_below()
+        rows, following = paginate(files, FILE_ROWS, cursor)
+        return _render_tab(request, use_cases, job, "files", rows=rows, following=following)
+
+    return await STORAGE.run_with_timeout(render)
 
 
 @router.get("/events")
@@ -202,9 +238,14 @@ def events_page(
     request: Request, use_cases: InjectedUseCases, ref: JobRefParam, cursor: CursorParam = None
 ) -> Response:
     job = use_cases.jobs.job(ref)
-    page, next_cursor = use_cases.queries.events(job.id, LIST_ROWS, cursor, newest_first=True)
+    page, following = use_cases.queries.events(job.id, LIST_ROWS, cursor, newest_first=True)
     rows = [serialize_event(event) for event in page]
-    return render_job_list(request, use_cases, job, "events", rows, next_cursor)
+    return _render_tab(request, use_cases, job, "events", rows=rows, following=following)
+
+
+@router.get("/spec")
+def spec_page(request: Request, use_cases: InjectedUseCases, ref: JobRefParam) -> Response:
+    return _render_tab(request, use_cases, use_cases.jobs.job(ref), "spec")
 
 
 @router.get("/incidents/{attempt}/{generation}")
@@ -222,93 +263,3 @@ def incident_page(
     incident = use_cases.jobs.incident(job.id, attempt, generation, number)
     [answer] = serialize_incidents(use_cases, job.id, [incident])
     return render_job_page(request, use_cases, job, "job/incident.html", incident=answer)
-
-
-def _read_records(use_cases: UseCases, job: Job) -> tuple[JobLedger, list[Incident]]:
-    return use_cases.costs.ledger(job), use_cases.queries.brief_incidents(job.id)
-
-
-def _read_curve(history: MetricHistory, wanted_metric: str, since: float | None) -> TimelineCurve:
-    """Read the points of one metric from the Unix time ``since`` on; None: all of them.
-
-    The history can be read only from a step, not from a time. So a first read of the whole curve
-    finds the last step before ``since``. A second one spends all its points on the steps from
-    there.
-    """
-    names = history.names()
-    name = wanted_metric if wanted_metric in names else choose_main_metric(names)
-    if name is None:
-        return TimelineCurve()
-
-    def read(from_step: int) -> list[TimelinePoint]:
-        curve = history.curves([name], from_step, points=TIMELINE_POINTS).get(name, [])
-        return [
-            TimelinePoint(step, datetime.fromisoformat(at).timestamp(), mean, low, high)
-            for step, at, mean, low, high in curve
-        ]
-
-    points = read(0)
-    if since is not None:
-        last_step_before = max((point.step for point in points if point.at < since), default=0)
-        points = [point for point in read(last_step_before) if point.at >= since]
-    return TimelineCurve(name, names, points)
-
-
-def _render_overview(
-    request: Request,
-    use_cases: UseCases,
-    job: Job,
-    ledger: JobLedger,
-    incidents: list[Incident],
-    curve: TimelineCurve,
-    time_ranges: dict[str, TimeRange],
-    span: str,
-    outputs: list[JobFileEntry],
-) -> Response:
-    """Render a job's main page. ``span``: the key of the time range that the charts show."""
-    now = use_cases.clock.now()
-    attempts = [attempt for attempt, _ in ledger.attempts]
-    incident_answers = serialize_incidents(use_cases, job.id, incidents)
-    checkpoints, _ = use_cases.queries.checkpoints(job.id, TIMELINE_CHECKPOINTS, None)
-    # One extra event tells the template that there are more.
-    events, _ = use_cases.queries.events(job.id, OVERVIEW_ROWS + 1, None, newest_first=True)
-    gpu_chart = None
-    if attempts and job.spec.resources.gpus_per_node:
-        since = time_ranges[span].axis.low
-        gpu_chart = build_gpu_chart(use_cases.queries.gpu_history(job.id), since, now)
-    timeline = None
-    if attempts:
-        axis = time_ranges[span].axis
-        timeline = build_timeline(axis, attempts, incident_answers, checkpoints, curve, now)
-    return render_job_page(
-        request,
-        use_cases,
-        job,
-        "job/page.html",
-        ledger=ledger,
-        totals=serialize_totals(ledger.totals, use_cases.costs.currency),
-        rail=strips.draw_progress_bar,
-        main_metric=choose_main_metric(job.metrics),
-        run=timeline,
-        draw=draw_timeline,
-        curve=curve,
-        ranges=time_ranges,
-        span=span,
-        incidents=incident_answers,
-        checkpoints=[serialize_checkpoint(checkpoint) for checkpoint in checkpoints],
-        events=[serialize_event(event) for event in events],
-        outputs=outputs,
-        gpu_chart=gpu_chart,
-        **_describe_ranks(ledger.newest),
-    )
-
-
-def _describe_ranks(attempt: Attempt | None) -> dict[str, Any]:
-    """Return what a table of ranks needs: all ranks in their order, and how they compare."""
-    reports = sorted(attempt.ranks if attempt else (), key=lambda report: report.rank)
-    ranks = [serialize_rank(report) for report in reports]
-    return {
-        "ranks": ranks,
-        "deviations": performance.compare_ranks(ranks),
-        "has_attempt_ended": attempt is not None and attempt.outcome is not None,
-    }

@@ -9,7 +9,6 @@ from fastapi import APIRouter, Query, Request, Response
 
 from api.http.errors import HttpError
 from api.http.pagination import PAGE_SIZE
-from api.pages.charts.strips import USES, draw_capacity_strip, draw_progress_bar
 from api.pages.rendering import render_page
 from api.pages.views import nodes
 from api.rest.dependencies import CursorParam, InjectedUseCases
@@ -59,7 +58,6 @@ def jobs_page(
     )
     currency = use_cases.costs.currency
     totals = use_cases.costs.sum_by_job([job.id for job in jobs])
-    incidents = use_cases.queries.incident_steps([job.id for job in jobs if not job.state.final])
     # Count the jobs in each state: in the whole cluster, and among those that match the filters.
     all_counts = use_cases.queries.job_counts({}, "")
     is_filtered = labels or q or project or user
@@ -69,8 +67,6 @@ def jobs_page(
         "jobs/list.html",
         jobs=serialize_jobs(use_cases, jobs),
         totals_by_job={job.id: serialize_totals(totals[job.id], currency) for job in jobs},
-        incident_steps=incidents,
-        rail=draw_progress_bar,
         currency=currency,
         states=STATES,
         all_counts=all_counts,
@@ -89,7 +85,5 @@ def _summarize_cluster(use_cases: UseCases) -> dict[str, object]:
     capacity = nodes.summarize_capacity(workers)
     return {
         "capacity": capacity,
-        "barcode": draw_capacity_strip(capacity),
-        "uses": USES,
         "problem": use_cases.health.cluster_problem(),
     }

@@ -8,12 +8,12 @@ from typing import Literal
 
 from fastapi import APIRouter, Request, Response
 
-from api.http.pagination import PAGE_SIZE, paginate
+from api.http.pagination import paginate
 from api.pages.forms import CheckedForm, validate_form
 from api.pages.rendering import redirect, render_page
 from api.pages.routes.job_list import JobSearchParam
 from api.pages.views import nodes
-from api.pages.views.gpu_chart import build_gpu_chart
+from api.pages.views.gpu_chart import build_node_chart
 from api.rest.dependencies import CursorParam, InjectedUseCases
 from api.rest.routes.nodes import NodeRefParam, NodeRequest
 from api.rest.serializers.nodes import serialize_alarms, serialize_node, serialize_nodes
@@ -25,6 +25,7 @@ from orchestrator.nodes.model.records import DAY
 from orchestrator.nodes.service.nodes import NodeService
 from orchestrator.use_cases import UseCases
 
+PAGE_SIZE = 256
 router = APIRouter()
 NodeActionName = Literal["cordon", "drain", "uncordon", "check", "clear"]
 BREAKER = "/nodes/-/breaker/reset"  # too deep to collide with the page of a node
@@ -48,6 +49,8 @@ def nodes_page(
         rows=[nodes.build_node_row(node) for node in on_page],
         job_names=use_cases.queries.job_names({job for node in on_page for job in node["jobs"]}),
         total=len(machines),
+        names=[node["name"] for node in matching],
+        hottest=nodes.find_hottest_gpu(workers),
         urgent=sum(node["needs_action"] for node in machines),
         counts=Counter(map(nodes.rate_urgency, matching)),
         capacity=nodes.summarize_capacity(workers),
@@ -62,13 +65,14 @@ def nodes_page(
 @router.get("/nodes/{name}")
 def node_page(request: Request, use_cases: InjectedUseCases, name: NodeRefParam) -> Response:
     node = _read_node(use_cases, name)
-    now = use_cases.clock.now()
+    since = use_cases.clock.now() - DAY
+    history = use_cases.nodes.gpu_history(node["name"])
     return render_page(
         request,
         "nodes/node.html",
         row=nodes.build_node_row(node),
         job_names=use_cases.queries.job_names(node["jobs"]),
-        gpu_chart=build_gpu_chart(use_cases.nodes.gpu_history(node["name"]), now - DAY, now),
+        figure=build_node_chart([sample for sample in history if sample.at >= since]),
         actions=nodes.list_node_actions(node),
         cluster_problem=use_cases.health.cluster_problem(),
     )

@@ -25,22 +25,15 @@ _EXPORTS = threads.Lane("audit-export", "database")
 
 @router.get("/projects")
 def projects_page(request: Request, use_cases: InjectedUseCases) -> Response:
+    is_admin = use_cases.principal.is_admin
     return render_page(
         request,
         "teams/projects.html",
         views=use_cases.projects.all(),
         warning=use_cases.projects.describe_overbooking(),
-    )
-
-
-@router.get("/admin")
-def admin_page(request: Request, use_cases: InjectedUseCases) -> Response:
-    return render_page(
-        request,
-        "teams/admin.html",
-        users=use_cases.users.all(),
-        tokens=use_cases.users.tokens(),
-        gaps=use_cases.projects.isolation_gaps(),
+        users=use_cases.users.all() if is_admin else (),
+        tokens=use_cases.users.tokens() if is_admin else (),
+        gaps=use_cases.projects.isolation_gaps() if is_admin else (),
     )
 
 

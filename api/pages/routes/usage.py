@@ -10,7 +10,6 @@ from urllib.parse import urlencode
 from fastapi import APIRouter, Request, Response
 
 from api.http.errors import validation_error
-from api.pages.charts import bars
 from api.pages.formats import DAY
 from api.pages.rendering import render_page
 from api.pages.views import usage
@@ -67,7 +66,6 @@ def usage_page(
         request,
         "usage.html",
         usage=usage,
-        bars=bars,
         link=link,
         first=first,
         last=last,
@@ -76,7 +74,7 @@ def usage_page(
         report=report,
         uses=split_held_time(report["total"]),
         bucket_names=BUCKETS,
-        chart=usage.build_usage_chart(by_day, first, min(last, today)),
+        figure=usage.build_usage_chart(by_day, first, min(last, today)),
         labels=use_cases.queries.label_names(),
         # Usage includes deleted jobs, so find out which of the rows still have a job to link to.
         existing=use_cases.queries.job_names([row["key"] or "" for row in report["items"]]),

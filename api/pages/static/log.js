@@ -61,7 +61,7 @@ function load() {
     stop();
     status.textContent = lines.childNodes.length ? "The newest lines. Download the log to read or search all of it." : "No output.";
   });
-  stream.addEventListener("error", () => setFollowing(false, "The server did not send the log. Check the rank and the generation, and try again."));
+  stream.addEventListener("error", () => setFollowing(false, "The server did not send the log. Check the rank, and try again."));
 }
 
 function follow() {

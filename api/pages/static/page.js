@@ -1,4 +1,4 @@
-// Live updates and dialogs. Every page also works without this script.
+// Live updates and dialogs. Links and forms also work without this script.
 
 const POLL_MS = 2000;
 const TIMEOUT_MS = 10000;
@@ -31,7 +31,7 @@ function patch(node, wanted) {
     if (value === null) node.removeAttribute(name);
     else if (value !== node.getAttribute(name)) node.setAttribute(name, value);
   }
-  patchChildren(node, wanted);
+  if (node.localName !== "live-chart") patchChildren(node, wanted); // charts.js draws those
 }
 
 function patchChildren(parent, wanted) {
@@ -72,23 +72,32 @@ const clock = () => new Date(1000 * shownAt).toLocaleTimeString("en-GB", { timeZ
 
 // Return what went wrong, or "".
 async function refresh() {
-  const answer = await get(location.href, { "KeepStep-Poll": "1" });
+  const address = location.href;
+  const answer = await get(address, { "KeepStep-Poll": "1" });
   if (answer.redirected) {
     location.reload(); // the session has ended; the login leads back here
     return "";
   }
   if (answer.status === 404) return "This page no longer exists.";
   if (!answer.ok) return `The server can’t answer right now (error ${answer.status}). Trying again.`;
-  show(parse(await answer.text()));
+  const page = parse(await answer.text());
+  if (address !== location.href) return refresh(); // the reader has zoomed meanwhile
+  show(page);
   shownAt = Date.now() / 1000;
   return "";
 }
 
 const visibilityChange = () => new Promise((resolve) => document.addEventListener("visibilitychange", resolve, { once: true }));
 
+let hurry = () => {};
+addEventListener("refresh", () => hurry());
+
 async function poll() {
   while (document.querySelector("[data-live]")) {
-    await new Promise((resolve) => setTimeout(resolve, POLL_MS));
+    await new Promise((resolve) => {
+      setTimeout(resolve, POLL_MS);
+      hurry = resolve;
+    });
     while (document.hidden) await visibilityChange();
     const problem = await refresh().catch(() => "No answer from the server. Trying again.");
     const banner = problem && `${problem} You see data from ${clock()}.`;

@@ -4,79 +4,34 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Sequence
-from datetime import datetime
-from typing import NamedTuple
 
-from api.pages import formats
-from api.pages.charts.lines import ChartAxis, ChartPoint, ChartSeries, LineChart
-from keepstep.schemas import MetricPoint
+from api.pages.formats import HOUR
+from api.pages.views import charts
+from api.pages.views.job_chart import MetricCurve, draw_curve
 from orchestrator.jobs.model.entities import Job
 
+MAX_JOBS = 12
 MAX_BANDS = 4  # more would hide the lines
-UNITS = {"Days": formats.DAY, "Hours": formats.HOUR, "Minutes": formats.MINUTE}
-
-
-class JobCurve(NamedTuple):
-    """One job's points of a metric.
-
-    ``names``: of all the job's metrics. ``problem``: why they could not be read.
-    """
-
-    job: Job
-    names: Sequence[str] = ()
-    points: Sequence[MetricPoint] = ()
-    problem: str = ""
-
-    @property
-    def first_gap(self) -> int | None:
-        """The first step near which the metric was NaN or infinite."""
-        return next((step for step, _, mean, _, _ in self.points if mean is None), None)
 
 
 def build_comparison_chart(
-    curves: Sequence[JobCurve], metric: str, by_time: bool = False
-) -> LineChart:
-    """Chart one metric of several jobs, leaving out those without values.
+    curves: Sequence[tuple[Job, MetricCurve]], metric: str, by_time: bool
+) -> charts.Figure | None:
+    """Chart one metric of several jobs; None if no job has values.
 
     Time counts from each job's own start, so that jobs of different days can be compared.
     """
-    drawn = [curve for curve in curves if curve.points]
-    if by_time:
-        xs_by_curve = [_elapsed_seconds(curve) for curve in drawn]
-        longest_s = max((max(xs) for xs in xs_by_curve), default=0.0)
-        unit_name, x_unit = _choose_time_unit(longest_s)
-        x_axis = ChartAxis(f"{unit_name} since the job started", from_zero=True)
-    else:
-        xs_by_curve = [[float(step) for step, *_ in curve.points] for curve in drawn]
-        x_unit = 1
-        x_axis = ChartAxis("Step", formats.count)
-    # A band shows the lowest and highest values around each mean. Many bands would hide the lines.
-    shows_bands = len(drawn) <= MAX_BANDS
-    name_counts = Counter(curve.job.name for curve in drawn)
-    series = []
-    for curve, xs in zip(drawn, xs_by_curve, strict=True):
-        points = [
-            ChartPoint(x / x_unit, mean, low, high) if shows_bands else ChartPoint(x / x_unit, mean)
-            for x, (_, _, mean, low, high) in zip(xs, curve.points, strict=True)
-        ]
-        job = curve.job
+    drawn = [(job, curve.points) for job, curve in curves if curve.points]
+    name_counts = Counter(job.name for job, _ in drawn)
+    traces = []
+    for number, (job, points) in enumerate(drawn):
+        start = min(job.started_at or points[0].at, points[0].at)  # a node's clock may be behind
+        xs = [round((point.at - start) / HOUR, 6) if by_time else point.step for point in points]
         name = job.name if name_counts[job.name] == 1 else f"{job.name} ({job.id})"
-        series.append(ChartSeries(name, points, href=f"/jobs/{job.id}"))
-    title = f"{metric} by {'time' if by_time else 'step'}"
-    return LineChart(title, x_axis, ChartAxis(metric, log=None), series)
-
-
-def _choose_time_unit(longest_s: float) -> tuple[str, int]:
-    """Return the name and the seconds of the largest unit that fits three times into a run."""
-    for name, seconds in UNITS.items():
-        if longest_s >= 3 * seconds:
-            return name, seconds
-    return "Seconds", 1
-
-
-def _elapsed_seconds(curve: JobCurve) -> list[float]:
-    """Return the time of each point, in seconds since the job started."""
-    times = [datetime.fromisoformat(at).timestamp() for _, at, *_ in curve.points]
-    # A node's clock may be behind the server's.
-    start = min(curve.job.started_at or times[0], *times)
-    return [at - start for at in times]
+        band, line = draw_curve(name, xs, points, number)
+        traces += [band, line] if len(drawn) <= MAX_BANDS else [line]
+    scale = charts.choose_scale([value for trace in traces for value in trace["y"]])
+    title = f"{metric} by {'hours since the start' if by_time else 'step'}"
+    panel = charts.ChartPanel(title, traces, 380, scale | {"fixedrange": False})
+    x_axis = {"ticksuffix": " h"} if by_time else {"tickformat": ",~f"}
+    return charts.stack_panels([panel], x_axis, showlegend=True) if drawn else None

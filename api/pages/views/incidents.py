@@ -43,14 +43,13 @@ TITLES = {
     "storage_unavailable": "Storage did not respond",
     "no_room_for_checkpoint": "The checkpoint did not fit into memory",
 }
-# The shape on the timeline, and the words.
 ACTIONS = {
-    FollowUp.RESTART: ("restart", "Restart in place"),
-    FollowUp.RESTART_RANK: ("restart", "Restart of one rank"),
-    FollowUp.REPLACE: ("move", "Node replacement"),
-    FollowUp.RESIZE: ("move", "Resize"),
-    FollowUp.RELAUNCH: ("move", "New attempt"),
-    FollowUp.STOP: ("stop", "No restart"),
+    FollowUp.RESTART: "Restart in place",
+    FollowUp.RESTART_RANK: "Restart of one rank",
+    FollowUp.REPLACE: "Node replacement",
+    FollowUp.RESIZE: "Resize",
+    FollowUp.RELAUNCH: "New attempt",
+    FollowUp.STOP: "No restart",
 }
 SOURCES = {
     Source.MEMORY: "memory",
@@ -70,22 +69,18 @@ CLASSES = {
     FailureClass.INTERNAL: ("KeepStep", "Report this bug with the traceback below."),
     FailureClass.UNKNOWN: ("Unknown", "Read the log from just before the failure."),
 }
-# The name, the color, and what is true at the end of the phase.
 PHASES = {
-    "detect": ("Notice", "detect", "KeepStep notices the failure."),
-    "stop": ("Stop all ranks", "work", "All ranks have stopped."),
-    "launch": ("Start new ranks", "work", "New ranks have started."),
-    "load": ("Script loads", "work", "The script has done its own loading."),
-    "restore": ("Restore", "work", "The ranks are ready to train."),
-    "first_step": ("Reach a new step", "step", "The first new step is done. Training continues."),
+    "detect": "Notice the failure",
+    "stop": "Stop all ranks",
+    "launch": "Start new ranks",
+    "load": "Script loads",
+    "restore": "Restore",
+    "first_step": "Reach a new step",
 }
 
 
 class RecoveryPhaseRow(NamedTuple):
     name: str
-    color: str
-    result: str
-    start_ms: float
     ms: float
 
 
@@ -102,24 +97,15 @@ def name_incident(incident: schemas.Incident) -> str:
     return f"Drill: {title}" if incident["drill"] else title
 
 
-def choose_shape(incident: schemas.Incident) -> str:
-    """Return the symbol of an incident on the timeline."""
-    shape, _ = ACTIONS[FollowUp(incident["action"])]
-    return "drill" if incident["drill"] else shape
-
-
 def list_phases(incident: schemas.Incident) -> list[RecoveryPhaseRow]:
     """Return the measured phases of the recovery. Each starts where the previous one ends."""
+    measured = incident["phases_ms"]
     has_recovered = incident["recovery_seconds"] is not None
-    rows: list[RecoveryPhaseRow] = []
-    for phase, (name, color, result) in PHASES.items():
-        if phase not in incident["phases_ms"]:
-            continue
-        if phase == "first_step" and not has_recovered:  # its text says that training continues
-            continue
-        start_ms = sum(row.ms for row in rows)
-        rows.append(RecoveryPhaseRow(name, color, result, start_ms, incident["phases_ms"][phase]))
-    return rows
+    return [
+        RecoveryPhaseRow(name, measured[phase])
+        for phase, name in PHASES.items()
+        if phase in measured and (has_recovered or phase != "first_step")
+    ]
 
 
 def group_stacks(incident: schemas.Incident) -> list[tuple[list[int], str]]:

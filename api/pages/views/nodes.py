@@ -10,10 +10,11 @@ from dataclasses import dataclass
 from enum import IntEnum
 from urllib.parse import quote
 
-from api.pages.charts.strips import CapacitySummary
 from keepstep.schemas import Node
 
 SHADES = (5, 40, 70, 88)  # percent at which the next darker shade begins
+WARM_C = 75
+HOT_C = 85
 SHAPES = {"healthy": "ready", "drained": "cordoned", "lost": "unreachable"}  # else the status
 
 
@@ -29,6 +30,15 @@ class HeatMapCell:
 
     style: str
     text: str
+    temperature_c: float | None = None
+
+
+@dataclass(frozen=True)
+class CapacitySummary:
+    """How many GPUs are "used", "free", "sick" or "lost"; CPUs if the cluster has no GPU."""
+
+    unit: str
+    total: Counter[str]
 
 
 @dataclass(frozen=True)
@@ -57,41 +67,54 @@ def matches_search(node: Node, text: str) -> bool:
 
 
 def summarize_capacity(workers: Sequence[Node]) -> CapacitySummary:
-    """Count each node's GPUs by the keys of ``strips.USES``, or its CPUs if no node has a GPU."""
     on_gpus = any(node["gpus"] for node in workers)
-    uses_by_name: dict[str, Counter[str]] = {}
+    total = Counter[str]()
     for node in workers:
         size = int(node["gpus"] if on_gpus else node["cpus"])
         idle = int(node["free_gpus"] if on_gpus else node["free_cpus"])
         uses = {"used": size - idle, "free" if node["takes_jobs"] else "sick": idle}
-        if size:
-            counts = uses_by_name.setdefault(node["name"], Counter())
-            counts.update(uses if node["state"] == "READY" else {"none": size})
-    total = sum(uses_by_name.values(), Counter[str]())
-    return CapacitySummary("GPU" if on_gpus else "CPU", dict(uses_by_name), total)
+        total.update(uses if node["state"] == "READY" else {"lost": size})
+    return CapacitySummary("GPU" if on_gpus else "CPU", total)
 
 
-def shade_cell(percent: float | None, action: str = "record") -> HeatMapCell:
+def find_hottest_gpu(workers: Sequence[Node]) -> tuple[float, str] | None:
+    """Return the highest temperature in °C, and the name of its node."""
+    readings = [
+        (gpu["temperature_c"], node["name"])
+        for node in workers
+        if node["usage"]
+        for gpu in node["usage"]["gpus"]
+        if gpu["temperature_c"] is not None
+    ]
+    return max(readings, default=None)
+
+
+def shade_cell(
+    percent: float | None, action: str = "record", temperature_c: float | None = None
+) -> HeatMapCell:
     """Return the cell for a utilization. ``action``: that of the part's worst condition."""
     if action in ("cordon", "drain"):
-        return HeatMapCell("gone", "fault")
-    if percent is None or not math.isfinite(percent):
-        cell = HeatMapCell("blank", "\N{EN DASH}")
-    else:
-        cell = HeatMapCell(f"u{bisect_right(SHADES, percent)}", f"{percent:.0f}")
-    return HeatMapCell("u4 hot", f"{cell.text}!") if action == "warn" else cell
+        return HeatMapCell("gone", "fault", temperature_c)
+    heat = ("", " warm", " hot")[bisect_right((WARM_C, HOT_C), temperature_c or 0)]
+    style, text = "blank", "\N{EN DASH}"
+    if percent is not None and math.isfinite(percent):
+        style, text = f"u{bisect_right(SHADES, percent)}", f"{percent:.0f}"
+    if action == "warn":
+        style, text = "warned", f"{text}!"
+    return HeatMapCell(style + heat, text, temperature_c)
 
 
 def build_gpu_cells(node: Node) -> dict[int, HeatMapCell]:
     """Return a cell for each GPU that Ray or the monitor knows, by index."""
-    percents: dict[int, float | None] = dict.fromkeys(range(node["gpus"]))
-    if node["usage"]:
-        percents |= {gpu["index"]: gpu["busy_percent"] for gpu in node["usage"]["gpus"]}
+    readings: dict[int, tuple[float | None, float | None]]
+    readings = dict.fromkeys(range(node["gpus"]), (None, None))
+    for gpu in node["usage"]["gpus"] if node["usage"] else ():
+        readings[gpu["index"]] = gpu["busy_percent"], gpu["temperature_c"]
     # The worst condition comes first, so in reverse it overwrites the others of its GPU.
     actions = {one["subject"]: one["action"] for one in reversed(node["conditions"])}
     return {
-        index: shade_cell(percents[index], actions.get(f"GPU {index}", "record"))
-        for index in sorted(percents)
+        index: shade_cell(percent, actions.get(f"GPU {index}", "record"), temperature_c)
+        for index, (percent, temperature_c) in sorted(readings.items())
     }
 
 

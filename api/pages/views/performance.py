@@ -59,7 +59,6 @@ PHASES = {
 class TimeShareRow(NamedTuple):
     color: str
     name: str
-    explanation: str
     seconds: float
     share: float
 
@@ -71,8 +70,6 @@ def split_held_time(totals: schemas.Totals) -> list[TimeShareRow]:
         TimeShareRow(
             color,
             name[0].upper() + name[1:],
-            # The rows of `keepstep usage` that this color combines.
-            "; ".join(BUCKETS[bucket] for bucket in buckets if shares[bucket] and len(buckets) > 1),
             seconds=sum(totals["buckets"][bucket] for bucket in buckets),
             share=sum(shares[bucket] for bucket in buckets),
         )
@@ -93,14 +90,9 @@ def compare_ranks(ranks: Sequence[schemas.Rank]) -> dict[int, float]:
     return {rank: work_s / median_s - 1 for rank, work_s in work_s_by_rank.items() if median_s}
 
 
-def pick_notable_ranks(ranks: Sequence[schemas.Rank], limit: int) -> Sequence[schemas.Rank]:
-    """Return all ranks if they fit. Else prefer failed ranks, then slow ones."""
-    if len(ranks) <= limit:
-        return ranks
-    worst_first = sorted(
-        ranks, key=lambda rank: (not rank["failed"], -(rank["own_work_seconds"] or 0))
-    )
-    return worst_first[:limit]
+def sort_ranks(ranks: Sequence[schemas.Rank], slow: int | None) -> list[schemas.Rank]:
+    """Put failed ranks first, and then the one that slows the job."""
+    return sorted(ranks, key=lambda rank: (not rank["failed"], rank["rank"] != slow))
 
 
 def measure_silence(job: schemas.Job, ranks: Sequence[schemas.Rank], now: float) -> float | None:

@@ -2,15 +2,14 @@
 
 from __future__ import annotations
 
-import math
 from datetime import date, timedelta
 from typing import Literal
 
-from api.pages.charts.lines import ChartAxis, ChartPoint, ChartSeries, LineChart
+from api.pages.formats import DAY
+from api.pages.views import charts
 from keepstep import schemas
-from keepstep.common.formatting.units import format_amount
 
-DAY_TICKS = 7
+COLORS = {"Jobs": "var(--go)", "Lost to failures": "var(--lost)", "Idle GPUs": "var(--edge)"}
 FIELD_BY_BASIS: dict[str, Literal["cost", "gpu_hours", "cpu_hours"]] = {
     "cost": "cost",
     "GPU hours": "gpu_hours",
@@ -34,31 +33,33 @@ def format_day(day: date) -> str:
     return f"{day:%b} {day.day}"
 
 
-def build_usage_chart(by_day: schemas.UsageReport, first: date, last: date) -> LineChart | None:
-    """Chart the usage from the day ``first`` to the day ``last``; None for a single day.
-
-    A day without a record of idle GPUs is a gap in their line.
-    """
-    days = [first + timedelta(number) for number in range((last - first).days + 1)]
-    if len(days) <= 1:
+def build_usage_chart(by_day: schemas.UsageReport, first: date, last: date) -> charts.Figure | None:
+    """Chart the usage from the day ``first`` to the day ``last``; None for a single day."""
+    if not date.min < first < last:
         return None
     total = by_day["total"]
     field = FIELD_BY_BASIS[total["basis"]]
-    nothing: dict[str | None, float | None] = {str(day): 0.0 for day in days}
-    lines = {"All jobs": nothing | {row["key"]: row[field] for row in by_day["items"]}}
+    bars = {"Jobs": {row["key"]: row[field] for row in by_day["items"]}}
     if field == "cost":
-        lost = {row["key"]: row["cost_of_failures"] for row in by_day["items"]}
-        lines["Of that, lost to failures"] = nothing | lost
+        lost = {row["key"]: row["cost_of_failures"] or 0 for row in by_day["items"]}
+        bars["Jobs"] = {day: (cost or 0) - lost[day] for day, cost in bars["Jobs"].items()}
+        bars["Lost to failures"] = {**lost}
     if by_day["idle"] and by_day["idle"]["capacity_gpu_hours"] and field != "cpu_hours":
-        lines["Idle GPUs"] = {row["day"]: row[field] for row in by_day["idle"]["days"]}
-    ticks = [day.toordinal() for day in days[:: math.ceil(len(days) / DAY_TICKS)]]
-    unit = total["currency"] if field == "cost" else None
-    return LineChart(
-        "Cost per day" if unit else "Usage per day",
-        ChartAxis("Day (UTC)", lambda x: format_day(date.fromordinal(int(x))), ticks=ticks),
-        ChartAxis(unit or total["basis"], format_amount, from_zero=True),
-        [
-            ChartSeries(name, [ChartPoint(day.toordinal(), values.get(str(day))) for day in days])
-            for name, values in lines.items()
-        ],
-    )
+        bars["Idle GPUs"] = {row["day"]: row[field] for row in by_day["idle"]["days"]}
+    traces = [
+        {
+            "type": "bar",
+            "name": name,
+            "x": [*amounts],
+            "y": [*amounts.values()],
+            "width": 800 * DAY,  # in milliseconds
+            "marker": {"color": COLORS[name], "line": {"width": 0}},
+        }
+        for name, amounts in bars.items()
+    ]
+    unit = total["currency"] if field == "cost" else total["basis"]
+    panel = charts.ChartPanel(f"{unit} per day", traces, 220, {"hoverformat": ",.2f"})
+    # A bar is centered on the start of its day.
+    days = [f"{first - timedelta(1)} 12:00", f"{last} 12:00"]
+    x_axis = {"type": "date", "range": days, "tickformat": "%b %-d", "showgrid": False}
+    return charts.stack_panels([panel], x_axis, barmode="stack", showlegend=True)

@@ -15,7 +15,6 @@ from sqlalchemy import (
     Executable,
     Row,
     Table,
-    Text,
     bindparam,
     case,
     exists,
@@ -260,17 +259,6 @@ class JobQueries:
                 query.order_by(func.count().desc(), LABELS.c.key).limit(limit)
             )
         ]
-
-    def incident_steps(self, job_ids: Collection[str]) -> dict[str, list[int]]:
-        """Return the steps at which each job had incidents."""
-        # One text for each job is much faster than a row for each incident.
-        steps = func.aggregate_strings(INCIDENTS.c.last_step.cast(Text), " ")
-        query = (
-            select(INCIDENTS.c.job_id, steps)
-            .where(INCIDENTS.c.job_id.in_(job_ids))
-            .group_by(INCIDENTS.c.job_id)
-        )
-        return {job_id: [*map(int, text.split())] for job_id, text in self._rows(query) if text}
 
     def attempts(self, job_id: str, *, brief: bool = False) -> list[Attempt]:
         """Return all attempts, oldest first.

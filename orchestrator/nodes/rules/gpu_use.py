@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
-from statistics import fmean
 from typing import NamedTuple
 
 from keepstep.common.formatting.units import format_quantity
@@ -24,6 +23,7 @@ IDLE_AFTER_S = 180.0
 NAMED_GPUS = 4  # in a warning
 SAMPLE_S = 15.0
 SLOTS_PER_LEVEL = 24
+MAX_SAMPLED_GPUS = 64  # a sample of more has one reading for each node
 TOP_LEVEL = 16  # reaches back 273 days
 
 
@@ -33,21 +33,25 @@ class HeldGpu(NamedTuple):
     number: int
 
 
-class PercentRange(NamedTuple):
-    """The mean, lowest and highest value of several GPUs."""
+class GpuReading(NamedTuple):
+    """One GPU's use and memory in percent, and its temperature in °C. None: not reported.
 
-    mean: float
-    low: float
-    high: float
+    Without a ``number``, it has the lowest use and the highest other values of the node's GPUs.
+    """
+
+    node: str
+    number: int | None
+    use: int | None
+    memory: int | None
+    temperature: int | None
 
 
 @dataclass(frozen=True)
 class GpuSample:
-    """The GPUs of a job or node at the Unix time ``at``. None: no GPU reported that value."""
+    """The GPUs of a job or node at the Unix time ``at``."""
 
     at: float
-    busy: PercentRange | None
-    memory: PercentRange | None
+    gpus: tuple[GpuReading, ...] = ()
 
 
 def assign_jobs(usage: Mapping[str, Usage], cluster: ClusterView) -> dict[str, Usage]:
@@ -149,19 +153,30 @@ def warn_of_idle_gpus(attempt: Attempt, idle: IdleGpus, now: float) -> JobEvent:
     )
 
 
-def summarize_gpus(gpus: Sequence[GpuUsage], at: float) -> GpuSample:
-    return GpuSample(
-        at,
-        _summarize(gpu.busy_percent for gpu in gpus),
-        _summarize(gpu.memory_percent for gpu in gpus),
+def sample_gpus(gpus_by_node: Mapping[str, Sequence[GpuUsage]], at: float) -> GpuSample:
+    if sum(map(len, gpus_by_node.values())) > MAX_SAMPLED_GPUS:
+        readings = [_read_gpus(node, None, gpus) for node, gpus in gpus_by_node.items()]
+    else:
+        readings = [
+            _read_gpus(node, gpu.index, [gpu])
+            for node, gpus in gpus_by_node.items()
+            for gpu in gpus
+        ]
+    return GpuSample(at, tuple(readings))
+
+
+def _read_gpus(node: str, number: int | None, gpus: Sequence[GpuUsage]) -> GpuReading:
+    return GpuReading(
+        node,
+        number,
+        min(_keep_plausible((gpu.busy_percent for gpu in gpus), 100), default=None),
+        max(_keep_plausible((gpu.memory_percent for gpu in gpus), 100), default=None),
+        max(_keep_plausible((gpu.temperature_c for gpu in gpus), 200), default=None),
     )
 
 
-def _summarize(readings: Iterable[float | None]) -> PercentRange | None:
-    percents = [reading for reading in readings if reading is not None and 0 <= reading <= 100]
-    if not percents:
-        return None
-    return PercentRange(mean=round(fmean(percents), 1), low=min(percents), high=max(percents))
+def _keep_plausible(values: Iterable[float | None], limit: int) -> list[int]:
+    return [round(value) for value in values if value is not None and 0 <= value <= limit]
 
 
 def history_slot(at: float) -> int:

@@ -14,7 +14,7 @@ from sqlalchemy import Connection, select
 
 from orchestrator.database.statements import upsert
 from orchestrator.database.tables import GPU_SAMPLES
-from orchestrator.nodes.rules.gpu_use import GpuSample, history_slot, summarize_gpus
+from orchestrator.nodes.rules.gpu_use import GpuSample, history_slot, sample_gpus
 from workers.contract.health import GpuUsage, Usage
 
 OwnerColumn = Literal["node", "job_id"]
@@ -26,12 +26,12 @@ def add_samples(connection: Connection, usage: Mapping[str, Usage], at: float) -
 
     ``usage``: by node name. ``at``: Unix seconds.
     """
-    by_node = {name: sample.gpus for name, sample in usage.items() if sample.gpus}
-    by_job = defaultdict[str, list[GpuUsage]](list)
-    for gpus in by_node.values():
-        for gpu in gpus:
+    by_node = {name: {name: sample.gpus} for name, sample in usage.items() if sample.gpus}
+    by_job: dict[str, dict[str, list[GpuUsage]]] = defaultdict(lambda: defaultdict(list))
+    for name, sample in usage.items():
+        for gpu in sample.gpus:
             if gpu.job_id is not None:
-                by_job[gpu.job_id].append(gpu)
+                by_job[gpu.job_id][name].append(gpu)
     _write_samples(connection, "node", by_node, at)
     _write_samples(connection, "job_id", by_job, at)
 
@@ -45,17 +45,17 @@ def read_samples(connection: Connection, column: OwnerColumn, owner: str) -> lis
 def _write_samples(
     connection: Connection,
     column: OwnerColumn,
-    by_owner: Mapping[str, Sequence[GpuUsage]],
+    by_owner: Mapping[str, Mapping[str, Sequence[GpuUsage]]],
     at: float,
 ) -> None:
-    """Save one sample for each node or job in ``by_owner``.
+    """Save one sample for each node or job in ``by_owner``, which has its GPUs by node name.
 
     ``history_slot`` maps the time to one of a fixed number of rows, so a new sample overwrites an
     old one and the table needs no pruning.
     """
     slot = history_slot(at)
     samples = {
-        owner: _SAMPLE.dump_json(summarize_gpus(gpus, at)).decode()
+        owner: _SAMPLE.dump_json(sample_gpus(gpus, at)).decode()
         for owner, gpus in by_owner.items()
     }
     upsert(

@@ -30,12 +30,9 @@ LOW_CONTRAST = Path(__file__).with_name("contrast.js").read_text()
 # Starts with all controls, and removes each one that gets the focus and shows it.
 WATCH_FOCUS = """() => {
   const controls = (document.querySelector("dialog") ?? document).querySelectorAll("a, button, input, select, textarea, summary, pre");
-  const byArrows = (control) => control.matches(".lc-column ~ .lc-column input");
-  window.missed = new Set([...controls].filter((control) => control.checkVisibility() && control.tabIndex >= 0 && !byArrows(control)));
+  window.missed = new Set([...controls].filter((control) => control.checkVisibility() && control.tabIndex >= 0));
   addEventListener("keyup", ({ target }) => {
-    const frame = target.querySelector(".hit");
-    const outlined = target.closest(".lc-frame") ?? target;
-    if (getComputedStyle(outlined).outlineStyle !== "none" || (frame && getComputedStyle(frame).stroke !== "none")) missed.delete(target);
+    if (getComputedStyle(target).outlineStyle !== "none") missed.delete(target);
   });
   return controls.length;
 }"""
@@ -46,6 +43,7 @@ def flaws(page: Page, name: str) -> Iterator[str]:
         screenshots(page, Path(folder), name)
     for width in (NARROW, WIDE):
         page.set_viewport_size({"width": width, "height": 900})
+        page.clock.run_for(200)  # a chart follows the new width after 100 ms
         if page.evaluate("[...document.querySelectorAll('html, dialog')].some((box) => box.scrollWidth > box.clientWidth)"):
             yield f"{name} scrolls sideways at {width} px"
         for scheme in ("dark", "light"):
@@ -61,7 +59,7 @@ def flaws(page: Page, name: str) -> Iterator[str]:
 def add_nodes(server: Running) -> None:
     """Save a sick node, one with a warning, a lost one, a cordoned one and some that are fine. Trip the circuit breaker."""
     store, now = server.control.store.nodes, server.control.clock.now()
-    nodes = [replace(make.node(name, gpus=8, free_gpus=2), name=name) for name in (LONG, *(f"node-{n}" for n in range(6, 13)))]
+    nodes = [replace(make.node(name, gpus=8, free_gpus=2), name=name) for name in (LONG, *(f"node-{n}" for n in range(6, 26)))]
     usage = Usage(40, 60, 900, tuple(GpuUsage(index, "NVIDIA H100", 14 * index, 80, 70, 600) for index in range(8)))
     sick = {LONG: (replace(fault(), since=now),), "node-6": (replace(fault("warn"), since=now),)}
     reports = {node.name: HealthReport(sick.get(node.name, ()), "", now) for node in nodes}
@@ -92,11 +90,12 @@ def ugly_pages(server: Running) -> dict[str, str]:
     add_team(server, job)
     add_capacity(server, 48, gpus=128, idle=28, cordoned=8)
     return {
-        **{name: f"/{name}" for name in ("jobs", "nodes", "submit", "projects", "admin", "audit")},
+        **{name: f"/{name}" for name in ("jobs", "nodes", "submit", "projects", "audit")},
         "usage": "/usage?group_by=label:team",
         "curves": f"/curves?job={job}&job={failed}&job={waiting}&metric={LONG}",
-        **{name: f"/jobs/{job}/{name}" for name in ("incidents", "attempts", "ranks", "checkpoints", "events", "logs", "files")},
+        **{name: f"/jobs/{job}/{name}" for name in ("incidents", "goodput", "spec", "ranks", "checkpoints", "events", "logs", "files")},
         "limit": f"/jobs/{job}/limit",
+        "few-nodes": "/nodes?q=node-1",
         "node": f"/nodes/{LONG}",
         "job": f"/jobs/{job}?metric={LONG}",
         "incident": f"/jobs/{job}/incidents/1/1",
@@ -123,11 +122,6 @@ def test_every_page_is_accessible(server: Running) -> None:
             assert answer is not None
             assert answer.ok == (name != "missing"), name
             found += flaws(page, name)
-        page.goto(paths["curves"])
-        page.get_by_role("radio").first.press("ArrowRight")
-        expect(page.locator(".lc-column").nth(1).locator(".lc-box")).to_be_visible()
-        page.get_by_role("radio").last.click()
-        expect(page.locator(".lc-box:visible")).to_contain_text("no value")
         for name, action in (("job", "Drill"), ("job", "Cancel"), ("failed", "Delete"), ("nodes", "Act on")):
             page.goto(paths[name])
             link = page.get_by_role("link", name=action).first

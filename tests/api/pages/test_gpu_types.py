@@ -14,6 +14,7 @@ from tests.api.cli.calls import job_file, keepstep
 from tests.api.conftest import Running
 from tests.api.monitoring import scrape
 from tests.api.pages.conftest import Visitor
+from tests.api.pages.page_text import read_figure, read_traces
 from tests.api.server_state import change_job
 from tests.orchestrator import make
 from tests.orchestrator.nodes.fleet import fault
@@ -112,8 +113,8 @@ def test_pages_and_prometheus_show_gpu_use(server: Running, cluster: SimCluster,
     control.reconciler.once()
     gpus = (GpuUsage(0, None, 90, 50, job_id=job_id), GpuUsage(1, None, 30, 50, job_id=job_id), GpuUsage(2, None, 0), GpuUsage(3))
     control.store.nodes.save_usage({"node0": Usage(gpus=gpus)}, control.lease.require(), control.clock.now())
-    assert "Use: 60% (30% to 90%). Memory: 50%" in visitor.get(f"/jobs/{job_id}").text
-    assert "Use: 40% (0% to 90%)" in visitor.get("/nodes/node0").text
+    assert read_traces(server, f"/jobs/{job_id}")["heatmap"]["z"] == [[90], [30]]
+    assert [line["y"] for line in read_figure(server, "/nodes/node0")["data"]] == [[90], [30], [0], [50], [50]]
     use = {tuple(dict(labels).values()): value for (name, labels), value in scrape(server).items() if "gpu_utilization" in name}
     assert use == {("0", job_id, "node0"): 0.9, ("1", job_id, "node0"): 0.3, ("2", "", "node0"): 0}
 

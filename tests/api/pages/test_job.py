@@ -27,7 +27,7 @@ from workers.metrics.history import SegmentStore
 from workers.metrics.series import build_series
 from workers.policy.diagnosis.protection import SNAPSHOTS
 
-LISTS = ("/incidents", "/attempts", "/ranks", "/checkpoints", "/events")
+LISTS = ("/incidents", "/ranks", "/checkpoints", "/events")
 
 
 @pytest.fixture(autouse=True)
@@ -39,9 +39,9 @@ def test_a_running_job_and_its_incident(server: Running) -> None:
     job = trained(server)
     assert "no price set" in page_text(server, job.id)
     set_prices(server, Price(gpu_hour=3))
-    expected = ("Running at step 2,000 of 4,000", "in 2 h", "$600.00", "72.0%", "Rank 22 slows", "Rank 1 hung", "$9.00")
+    expected = ("Running at step 2,000 of 4,000", "in 2 h", "$600.00", "72.0%", "Rank 22 slows", "Rank 1 hung")
     assert not missing(page_text(server, job.id), *expected)
-    assert not missing(page_text(server, job.id), "Waiting for data took 14.0% of the cost", "Use more data loader workers")
+    assert not missing(page_text(server, f"{job.id}/goodput"), "Waiting for data took 14.0% of the cost", "Use more data loader workers")
     expected = ("back after 36 s and lost 3 steps", "$9.00", "26.5 s", "Total36 s", "Rank 1, blamed", "Rank 0, like 2 others")
     assert not missing(page_text(server, f"{job.id}/incidents/1/1"), *expected)
     assert server.http.get(f"/jobs/{job.id}/incidents/1/2").status_code == 404
@@ -50,7 +50,7 @@ def test_a_running_job_and_its_incident(server: Running) -> None:
 def test_what_a_failure_would_cost(server: Running) -> None:
     job = trained(server, pace=replace(trained(server).pace, behind=SnapshotLag(0, 1)), protection=ProtectionState(SNAPSHOTS))
     expected = "If a rank fails now, the job repeats no finished step", "If a node fails, it repeats 1 step (about 4 s)"
-    assert not missing(page_text(server, job.id), *expected)
+    assert not missing(page_text(server, f"{job.id}/checkpoints"), *expected)
 
 
 def test_rest_has_the_same_facts(server: Running) -> None:
@@ -99,18 +99,11 @@ def test_a_job_that_never_started(server: Running) -> None:
     assert all(f"No {path[1:]}" in page_text(server, job_id + path) for path in LISTS[:-1])
 
 
-def test_metric_and_range(server: Running) -> None:
-    job = trained(server)
-    assert "first near step 1,808" in page_text(server, f"{job.id}?metric=gpu")
-    assert "first near step 1,802" in page_text(server, f"{job.id}?metric=gpu&range=incident")  # a shorter range has finer points
-    assert "loss, last 2.281" in page_text(server, f"{job.id}?metric=gone&range=gone")
-
-
 @pytest.mark.slow
 def test_hostile_text_stays_text(server: Running) -> None:
     hostile = "\"'><img src=x>{0}"
     job = trained(server, text=hostile, reason="Other", message=f"`{hostile}`", metrics={hostile: 1.0})
-    for path in ("", f"?metric={hostile}", "/incidents/1/1", *LISTS):
+    for path in ("", f"?metric={hostile}", "/incidents/1/1", "/logs", "/goodput", "/spec", *LISTS):
         assert "<img" not in server.http.get(f"/jobs/{job.id}{path}").text
         assert hostile in page_text(server, job.id + path)
 
@@ -164,7 +157,7 @@ def test_roles_and_two_incidents_of_one_generation_from_0_3(server: Running) -> 
     attempt = replace(control.store.open_jobs()[1][job.id], ranks=(rank(0, role="chief"), rank(1, role="worker")))
     alone = incident(job_id=job.id, generation=1, number=1, action=FollowUp.RESTART_RANK)
     control.store.save_update(JobUpdate(job, attempt, incidents=(alone,)), control.lease.require())
-    assert not missing(page_text(server, job.id), "0 chief", "1 worker")
-    assert "/incidents/1/1?number=1" in server.http.get(f"/jobs/{job.id}").text
+    assert not missing(page_text(server, f"{job.id}/ranks"), "0 chief", "1 worker")
+    assert "/incidents/1/1?number=1" in server.http.get(f"/jobs/{job.id}/incidents").text
     assert "Restart of one rank" in page_text(server, f"{job.id}/incidents/1/1?number=1")
     assert "Restart in place" in page_text(server, f"{job.id}/incidents/1/1")

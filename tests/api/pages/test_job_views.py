@@ -1,4 +1,4 @@
-"""The rules behind the texts and charts of a job's page."""
+"""The rules behind the texts of a job's page."""
 
 from __future__ import annotations
 
@@ -8,10 +8,8 @@ from typing import Any
 
 import pytest
 
-from api.pages.charts.axes import DAY, AxisScale, choose_time_ticks, choose_value_ticks, fit_value_scale
-from api.pages.charts.timeline import IncidentMarker, JobTimeline, TimelinePoint, draw_timeline
 from api.pages.views import incidents, performance
-from api.pages.views.timeline import choose_main_metric
+from api.pages.views.job_chart import choose_main_metric
 from api.rest.serializers.jobs import serialize_incident, serialize_job, serialize_rank
 from keepstep.protocol.report import RankPhase, Source
 from orchestrator.jobs.model.states import JobState
@@ -27,39 +25,6 @@ def test_everything_has_a_description() -> None:
     assert sorted(bucket for *_, buckets in performance.USES.values() for bucket in buckets) == sorted(Bucket)
     causes = (Path(__file__).parents[3] / "docs" / "reference/incidents.md").read_text().split("| cause | meaning |\n")[1]
     assert {name for row in causes.splitlines() for name in re.findall(r"`(\w+)`", row.split("|")[1])} == {*incidents.TITLES}
-
-
-@pytest.mark.parametrize(
-    ("values", "ticks"),
-    [
-        ([2.25, 3.1], [2.4, 2.6, 2.8, 3]),
-        ([0], [0]),
-        ([1, 50, 99], [20, 40, 60, 80]),
-        ([-7, 7], [-5, 0, 5]),
-        ([0.005, 20], [0.01, 0.1, 1, 10]),
-        ([2, 70], [3, 10, 30]),
-    ],
-)
-def test_value_ticks(values: list[float], ticks: list[float]) -> None:
-    assert choose_value_ticks(fit_value_scale(values)) == pytest.approx(ticks)
-
-
-@pytest.mark.parametrize(
-    ("start", "end", "labels"), [(5.1, 5.5, ["00:00:05"]), (DAY - 60, DAY + 400, ["23:59", "Jan 2"]), (0, 80 * DAY, ["Jan 1", "Jan 11"])]
-)
-def test_time_ticks(start: float, end: float, labels: list[str]) -> None:
-    assert [label for _, label in choose_time_ticks(AxisScale(start, end))][:2] == labels
-
-
-@pytest.mark.parametrize("values", [[None], [0.0], [1.0, None, 1.0], [1e-45, 3e38], [-3e38, 3e38], [1.0, 1.0000001]])
-def test_any_values_can_be_drawn(values: list[float | None]) -> None:
-    points = [TimelinePoint(step, step, value, value, value) for step, value in enumerate(values)]
-    assert not re.search(r"nan|inf|None", draw_timeline(JobTimeline(AxisScale(0, 3), {1: (0, 3)}, points=points)))
-
-
-def test_the_longest_of_crowded_incidents_is_drawn() -> None:
-    marks = [IncidentMarker(at, "restart", f"/incident-{at}", "", at == 57) for at in range(100)]
-    assert re.findall(r"/incident-\d+", draw_timeline(JobTimeline(AxisScale(0, 1e6), {}, marks=marks))) == ["/incident-57"]
 
 
 @pytest.mark.parametrize(("names", "main"), [("acc loss a_loss", "loss"), ("eval_loss train/Loss", "train/Loss"), ("b a", "a"), ("", None)])
@@ -100,7 +65,7 @@ def test_rank_state(changes: dict[str, Any], ended: bool, unreachable: bool, wor
 
 def test_failed_and_slow_ranks_come_first() -> None:
     ranks = [serialize_rank(report) for report in (*map(rank, range(30)), rank(30, exit_code=1, recent_times=None))]
-    assert [notable["rank"] for notable in performance.pick_notable_ranks(ranks, 2)] == [30, 22]
+    assert [each["rank"] for each in performance.sort_ranks(ranks, 22)][:3] == [30, 22, 0]
 
 
 @pytest.mark.parametrize(("step_s", "silent_s", "quiet_s"), [(1, 30, None), (1, 90, 90), (60, 90, None)])

@@ -12,7 +12,6 @@ import httpx
 import pytest
 from markupsafe import Markup
 
-from api.pages.charts.strips import draw_capacity_strip, draw_progress_bar
 from api.pages.views import nodes
 from api.rest.serializers.nodes import serialize_nodes
 from keepstep import schemas
@@ -146,6 +145,8 @@ def test_hostile_text_stays_text(server: Running, visitor: Visitor, cluster: Sim
     answers += [visitor.get(path) for path in ("/nodes/evil", "/nodes/evil/clear", link(answers[2], "Act"))]
     answers.append(visitor.submit("/nodes/evil/uncordon", reason=HOSTILE))
     answers.append(visitor.get(visitor.submit("/nodes/node0/cordon", reason=HOSTILE).headers["location"]))
+    sicken(server, [*(replace(make.node(f"n{n}"), name=f"n{n}") for n in range(20)), evil], evil.name)
+    answers.append(visitor.get("/nodes"))  # with a map
     for answer in answers:
         assert ("<img" in answer.text, HOSTILE in html.unescape(answer.text)) == (False, True), answer.url
 
@@ -180,7 +181,7 @@ def test_capacity_counts_gpus_if_there_are_any() -> None:
         NodeRecord("c", make.node("c", gpus=8, free_gpus=6), 0, manual=NodeCordon(DesiredNodeState.CORDONED, "ann", "fan", 0)),
         NodeRecord("d", make.node("d", gpus=4, state=NodeState.UNREACHABLE), 0),
     )
-    assert nodes.summarize_capacity(records).total == {"used": 7, "free": 3, "sick": 6, "none": 4}
+    assert nodes.summarize_capacity(records).total == {"used": 7, "free": 3, "sick": 6, "lost": 4}
     assert nodes.summarize_capacity(records[:1]).total == {"used": 2, "free": 2}
 
 
@@ -191,7 +192,18 @@ def test_a_cell_shows_the_worst_condition_of_its_gpu() -> None:
     assert [cell.text for cell in cells.values()] == ["fault", "90!", "0", "\N{EN DASH}"]
 
 
-def test_charts_stay_small() -> None:
-    many = serialize(*(NodeRecord(str(n), replace(make.node("a", gpus=8), name=str(n)), 0) for n in range(1000)))
-    assert len(draw_capacity_strip(nodes.summarize_capacity(many))) < 1000
-    assert len(draw_progress_bar(9000, 10_000, range(9000))) < 1000
+@pytest.mark.parametrize(("temperature_c", "style"), [(None, "u4"), (74, "u4"), (75, "u4 warm"), (85, "u4 hot")])
+def test_a_cell_shows_heat(temperature_c: float | None, style: str) -> None:
+    assert nodes.shade_cell(95, temperature_c=temperature_c).style == style
+
+
+@pytest.mark.slow
+def test_a_large_cluster_has_a_map_of_all_nodes_and_rows_for_the_sick(server: Running, visitor: Visitor) -> None:
+    names = [f"n{number}" for number in range(128)]
+    sicken(server, [replace(make.node(name, gpus=8), name=name) for name in names], "n77")
+    usage = {"n9": Usage(gpus=(GpuUsage(3, busy_percent=97, temperature_c=88),))}
+    server.control.store.nodes.save_usage(usage, server.control.lease.require(), server.control.clock.now())
+    page = visitor.get("/nodes").text
+    assert re.findall(r'<li id="map/nodes/(\w+)"', page) == names
+    assert re.findall(r'<tr id="/nodes/(\w+)"', page) == ["n77"]
+    assert "GPU 3: 97%, 88 °C" in page

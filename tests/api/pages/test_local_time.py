@@ -8,7 +8,6 @@ from contextvars import copy_context
 import pytest
 from playwright.sync_api import expect
 
-from api.pages.charts.axes import AxisScale, choose_time_ticks
 from api.pages.formats import DAY, when
 from api.pages.time_zone import COOKIE, ZONE, parse_zone_cookie
 from orchestrator.jobs.model.actions import JobUpdate
@@ -27,12 +26,6 @@ def test_today_is_the_readers_day(cookie: str, expected: str) -> None:
     request = copy_context()
     request.run(ZONE.set, parse_zone_cookie(cookie))
     assert request.run(when, DAY - 3600, DAY + 3600) == expected
-
-
-def test_ticks_are_round_in_the_readers_zone() -> None:
-    request = copy_context()
-    request.run(ZONE.set, parse_zone_cookie("Old/Name:330"))
-    assert request.run(choose_time_ticks, AxisScale(17 * 3600, 24 * 3600))[:2] == [(17.5 * 3600, "23:00"), (18.5 * 3600, "Jan 2")]
 
 
 def test_readers_in_two_zones_do_not_share_a_poll(server: Running, visitor: Visitor) -> None:

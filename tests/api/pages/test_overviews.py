@@ -60,8 +60,8 @@ def test_curves_name_what_they_cannot_draw(server: Running) -> None:
     first, second, bare = (trained(server, 1, 2, name).id for name in (HOSTILE, "other", "bare"))
     shutil.rmtree(server.state_dir / "storage" / "jobs" / bare)
     path = f"/curves?job={first}&job={second}&job={bare}"
-    assert not missing(text(server, path), "loss by step", "bare has recorded no metrics")
-    assert not missing(text(server, f"{path}&metric=other&x=time"), "Minutes since", f"{HOSTILE} has no values of other", "other was NaN")
+    assert not missing(text(server, path), "bare has recorded no metrics")
+    assert not missing(text(server, f"{path}&metric=other&x=time"), f"{HOSTILE} has no values of other", "other was NaN")
     assert f"job={first}" in server.http.get("/jobs").text
     assert f"/curves?job={first}&amp;metric=loss" in server.http.get(f"/jobs/{first}").text
 

@@ -79,9 +79,9 @@ def test_commands(command: tuple[str, ...]) -> None:
 @pytest.mark.parametrize(
     ("path", "figures"),
     [
-        (f"/jobs/{JOB}", ["Goodput 60.0%", "Training new steps 60.0% 5 min", "Lost to failures $7.00", "36 s $7.00", "Spare nodes 10.0%"]),
+        (f"/jobs/{JOB}/goodput", ["Goodput 60.0%", "Training new steps 60.0% 5 min", "Lost to failures $7.00", "Spare nodes 10.0%"]),
+        (f"/jobs/{JOB}/incidents", ["36 s $7.00"]),
         (f"/jobs/{JOB}/incidents/1/0", ["Cost $7.00"]),
-        (f"/jobs/{JOB}/attempts", ["7 min 5 s", "60.0% $100.00"]),
         ("/jobs", ["60.0% 0 $100.00"]),
         (USAGE, ["Goodput 60.0%", "Training new steps 60.0% 5 min", "Failures wasted $7.00", "7.0% 13.0% 60.0%"]),
     ],

@@ -60,9 +60,9 @@ def test_adding_a_submitter_says_what_that_means(team: Team, monkeypatch: pytest
 def test_the_admins_page_names_them(team: Team) -> None:
     team.tokens["admin"] = TOKEN
     browser = team.browser("admin")
-    assert "not kept apart" not in browser.get("/admin").text
+    assert "not kept apart" not in browser.get("/projects").text
     team.add("ann", "submitter")
-    assert "Jobs of project default" in browser.get("/admin").text
+    assert "Jobs of project default" in browser.get("/projects").text
 
 
 @pytest.mark.parametrize(("user", "words"), [("root", "without privileges"), ("daemon", "set KEEPSTEP_STORAGE")])

@@ -56,21 +56,25 @@ def loss(page: Page) -> float:
     return max(numbers(r"^Loss\s+([\d,.]+)", page.get_by_role("main").inner_text()), default=0)
 
 
-def axis(page: Page) -> list[float]:
-    """Return the values on the axis of the curve."""
-    return numbers(r"^[\d,.]+$", "\n".join(page.get_by_label("The run over time").get_by_text(re.compile(r"\d")).all_text_contents()))
+def curve(page: Page) -> list[float]:
+    """Return the steps that the chart has drawn."""
+    return page.evaluate("document.querySelector('.js-plotly-plot')?.data[1].customdata ?? []")
+
+
+def open_tab(page: Page, name: str) -> None:
+    page.get_by_role("navigation", name="This job").get_by_role("link", name=name).click()
 
 
 def logged(page: Page) -> list[float]:
     return numbers(r"step=(\d+) generation=1", page.get_by_role("log", include_hidden=True).inner_text())
 
 
-def watch_new_steps(page: Page, job: Job) -> None:
+def watch_new_steps(page: Page, log: Page, job: Job) -> None:
     """Wait until the loss, the curve and the log show a step that has not been made yet."""
     step = job.steps(0)[-1]
     wait_for("the loss moves", lambda: loss(page) > step)
-    wait_for("the curve goes on", lambda: max(axis(page), default=0) > step)
-    wait_for("the log follows", lambda: max(logged(page), default=0) > step)
+    wait_for("the curve goes on", lambda: max(curve(page), default=0) > step)
+    wait_for("the log follows", lambda: max(logged(log), default=0) > step)
 
 
 def act_on_node(page: Page, node: str, action: str) -> None:
@@ -88,18 +92,21 @@ def test_a_night_with_a_kill_and_a_server_restart(server: Server) -> None:
         wait_for("the loss moves", lambda: loss(page) > first + 30)
 
         act(page, "Drill", "Inject the fault")
-        expect(page.get_by_role("table", name="Incidents")).to_contain_text("state from memory")
-        page.get_by_role("button", name="Follow").click()
-        watch_new_steps(page, job)
-        lowest, second, *_ = sorted(axis(page))
-        assert lowest <= second - lowest, "the curve still begins within one tick of step 0"
+        log = page.context.new_page()
+        log.goto(page.url)
+        open_tab(log, "Incidents")
+        expect(log.get_by_role("table", name="Incidents")).to_contain_text("state from memory")
+        open_tab(log, "Log")
+        log.get_by_role("button", name="Follow").click()
+        watch_new_steps(page, log, job)
+        assert curve(page)[0] < first, "the curve still begins before the drill"
 
         server.kill()
         expect(page.get_by_role("alert")).to_contain_text("No answer from the server")
         server.up(port=server.http.base_url.port)
-        watch_new_steps(page, job)
+        watch_new_steps(page, log, job)
         expect(page.get_by_text("No answer from the server")).to_be_hidden()
-        steps = logged(page)
+        steps = logged(log)
         assert steps == list(range(int(steps[0]), int(steps[-1]) + 1)), "the log neither lost nor repeated a line"
 
         page.get_by_role("link", name="Cancel…").click()
@@ -122,20 +129,14 @@ def test_the_main_path_without_javascript(server: Server) -> None:
     with browser(str(server.http.base_url), script=False) as page:
         job, main = log_in_and_submit(page, server), page.get_by_role("main")
         wait_for("a checkpoint", lambda: job.items("checkpoints"))
-        wait_for("a loss and a curve", lambda: page.reload() and loss(page) and axis(page))
+        wait_for("a loss", lambda: page.reload() and loss(page))
         act(page, "Drill", "Inject the fault")
         job.recovered(1)
-        page.reload()
+        open_tab(page, "Incidents")
         page.get_by_role("table", name="Incidents").get_by_role("link").first.click()
         expect(main).to_contain_text("was back after")
 
         page.go_back()
-        page.get_by_role("link", name="Show the log").click()
-        page.get_by_role("searchbox").fill("step=3 ")
-        press(page, "Search")
-        assert set(numbers(r"step=(\d+)", page.get_by_role("log").inner_text())) == {3}
-
-        page.get_by_role("link", name=job.id).click()
         act(page, "Cancel", "Cancel the job")
         assert job.wait()["state"] == "CANCELLED"
         page.reload()

@@ -43,13 +43,8 @@ def test_active_jobs_come_first_at_every_page_size(store: SqlStore) -> None:
         assert [jobs.index(job) for job in found] == [5, 6, 2, 8, 9, 1, 4, 7, 0, 3]
 
 
-def test_names_and_incident_steps_of_several_jobs(store: SqlStore) -> None:
-    jobs = [_add(store, number) for number in range(3)]
-    for job, steps in zip(jobs, [(0, None, 70), (None,), (5,)], strict=True):
-        incidents = tuple(replace(incident(job), generation=n, last_step=step) for n, step in enumerate(steps))
-        store.save_update(JobUpdate(job, None, incidents=incidents), FENCE)
-    ids = [job.id for job in jobs[:2]]
-    assert {job_id: sorted(steps) for job_id, steps in store.incident_steps(ids).items()} == {ids[0]: [0, 70]}
+def test_names_of_several_jobs(store: SqlStore) -> None:
+    ids = [_add(store, number).id for number in range(3)][:2]
     assert store.job_names(ids) == {ids[0]: "job 0", ids[1]: "job 1"}
 
 

@@ -8,7 +8,7 @@ from itertools import pairwise
 import pytest
 
 from orchestrator.jobs.model.entities import ClusterView
-from orchestrator.nodes.rules.gpu_use import SAMPLE_S, assign_jobs, history_slot, is_gap
+from orchestrator.nodes.rules.gpu_use import SAMPLE_S, GpuReading, assign_jobs, history_slot, is_gap, sample_gpus
 from tests.orchestrator.make import NOW, attempt, node
 from workers.contract.health import GpuUsage, Usage
 from workers.contract.messages import RankReport, RankState
@@ -41,3 +41,9 @@ def test_a_history_stays_small_and_covers_the_whole_run(count: int) -> None:
     assert kept[0] - times[0] <= (times[-1] - times[0]) / 24
     assert not any(is_gap(earlier, later, kept[-1]) for earlier, later in pairwise(kept))
     assert is_gap(kept[-10], kept[-1], kept[-1])
+
+
+def test_a_sample_of_many_gpus_keeps_the_worst_of_each_node() -> None:
+    gpus = [GpuUsage(index, None, 90 + index, 50 + index, 70 - index) for index in range(8)]
+    sample = sample_gpus(dict.fromkeys("abcdefghi", gpus), NOW)
+    assert sample.gpus == tuple(GpuReading(name, None, use=90, memory=57, temperature=70) for name in "abcdefghi")

@@ -6,8 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from api.pages.charts.axes import AxisScale
-from api.pages.views.timeline import TimelineCurve, build_timeline
+from api.pages.views.incidents import name_incident
 from api.rest.serializers.jobs import serialize_incident
 from orchestrator.costs.model.periods import HOUR
 from orchestrator.costs.rules.prices import Price
@@ -133,10 +132,7 @@ def test_a_move_off_a_sick_node_is_an_incident_and_its_cost_counts_under_failure
     assert run.store.ledger.failures(0, run.clock.now())[0] == (0 if is_recorded else 1)
     assert job.pace.total.interrupted_s == pytest.approx(0 if is_recorded else totals.seconds[Bucket.RECOVERY], abs=1e-3)
     answer = serialize_incident(incident, [], None)
-    (mark,) = build_timeline(
-        AxisScale(job.created_at, run.clock.now()), run.store.attempts(job.id), [answer], [], TimelineCurve(), run.clock.now()
-    ).marks
-    assert (mark.shape, "The job left a sick node" in mark.text) == ("drill" if is_recorded else "move", True)
+    assert name_incident(answer).startswith("Drill") == is_recorded
 
 
 @pytest.mark.exhaustive

@@ -24,7 +24,7 @@ def test_a_history_skips_absurd_readings_and_ends_with_its_owner(store: SqlStore
     for _ in range(2):
         store.nodes.save_usage({"n0": Usage(gpus=gpus)}, FENCE, make.NOW)
     for history in (store.gpu_history(placed.id), store.nodes.gpu_history("n0")):
-        assert [sample.busy for sample in history] == [(40, 40, 40)]
+        assert [[gpu.use for gpu in sample.gpus] for sample in history] == [[40, None, None, None, None]]
     placed.report(sheet(productive=100), **DONE)
     store.delete_job(placed.id)
     store.nodes.save(NodePlan(forget=[store.nodes.records()["n0"]]), FENCE)

@@ -1,1 +1,0 @@
-"""PURE: draws charts as SVG that needs no script."""

@@ -1,0 +1,159 @@
+"""What the charts show, and how they behave in a browser."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+
+import pytest
+from playwright.sync_api import Page, expect
+
+from api.pages.routes import job as routes
+from api.pages.views.charts import choose_scale
+from api.pages.views.gpu_chart import build_heat_map
+from orchestrator.costs.rules.prices import Price
+from orchestrator.jobs.model.entities import Job
+from orchestrator.nodes.rules.gpu_use import SAMPLE_S, GpuReading, GpuSample, history_slot
+from orchestrator.nodes.rules.plan import NodePlanInput, plan_nodes
+from tests.api.conftest import TOKEN, Running
+from tests.api.pages.histories import LENGTH_S, STEPS, trained
+from tests.api.pages.page_text import page_text, read_figure, read_traces
+from tests.api.server_state import set_prices
+from tests.browser import browser
+from tests.orchestrator import make
+from workers.contract.health import GpuUsage, Usage
+
+HOSTILE = "<a href='//evil.example'>x</a>"
+DRAWN = "document.querySelector('.js-plotly-plot')"
+
+
+@pytest.fixture(autouse=True)
+def patience(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(routes, "FIRST_WAIT_S", 20)
+
+
+@pytest.fixture
+def job(server: Running) -> Job:
+    """Has two incidents, a metric with a hostile name, and two GPUs."""
+    job, nodes, now = trained(server, ranks=2, text=HOSTILE), server.control.store.nodes, server.control.clock.now()
+    nodes.save(plan_nodes(NodePlanInput({}, [make.node("a", gpus=2)]), now), None)
+    gpus = (GpuUsage(0, None, 90, 50, 61, job_id=job.id), GpuUsage(1, None, 30, 50, 82, job_id=job.id))
+    nodes.save_usage({"a": Usage(gpus=gpus)}, server.control.lease.require(), now)
+    return job
+
+
+@pytest.fixture
+def tab(server: Running, job: Job, monkeypatch: pytest.MonkeyPatch) -> Iterator[Page]:
+    """Shows the job to a reader far from UTC."""
+    monkeypatch.setenv("TZ", "Asia/Tokyo")
+    with browser(server.address, TOKEN) as page:
+        page.goto(f"/jobs/{job.id}")
+        expect(page.get_by_text("Step time")).to_be_visible()
+        yield page
+
+
+def test_metric_step_time_and_gpus_share_one_axis(server: Running, job: Job) -> None:
+    traces = read_traces(server, f"/jobs/{job.id}")
+    assert [*traces] == ["loss", "Step time", "heatmap", "marks"]
+    assert {trace.get("xaxis") for trace in traces.values()} == {None}
+
+
+def test_each_incident_has_a_mark_that_leads_to_it(server: Running, job: Job) -> None:
+    assert read_traces(server, f"/jobs/{job.id}")["marks"]["links"] == [f"/jobs/{job.id}/incidents/{n}/{n}" for n in (1, 2)]
+
+
+def test_step_time_leaves_out_outages(server: Running, job: Job) -> None:
+    traces = read_traces(server, f"/jobs/{job.id}")
+    assert set(traces["Step time"]["y"]) == {LENGTH_S / STEPS}
+    assert [at for at in traces["Step time"]["x"] if 0 < at - traces["marks"]["x"][0] < 36_000] == []
+
+
+def test_the_reader_chooses_what_gpus_show(server: Running, job: Job) -> None:
+    assert read_traces(server, f"/jobs/{job.id}?gpu=temperature")["heatmap"]["z"] == [[61], [82]]
+
+
+def test_a_short_range_has_every_step(server: Running, job: Job) -> None:
+    steps = read_traces(server, f"/jobs/{job.id}?since={job.created_at + 400}&until={job.created_at + 800}")["loss"]["customdata"]
+    assert set(range(112, 223)) <= set(steps) < set(range(100, 240))
+
+
+@pytest.mark.parametrize("query", ["metric=gone", "since=9&until=1", "until=5"])
+def test_a_stale_address_shows_the_whole_loss(server: Running, job: Job, query: str) -> None:
+    assert read_traces(server, f"/jobs/{job.id}?{query}")["loss"] == read_traces(server, f"/jobs/{job.id}")["loss"]
+
+
+def test_nan_leaves_a_gap_and_is_named(server: Running) -> None:
+    path = f"{trained(server).id}?metric=gpu"
+    assert read_traces(server, f"/jobs/{path}")["gpu"]["y"][-1] is None
+    assert "first near step 1,808" in page_text(server, path)
+
+
+@pytest.mark.parametrize(("values", "kind"), [([1, 2, 30], "log"), ([0, 2, 30], "linear"), ([1, 2, 3], "linear"), ([None], "linear")])
+def test_a_peak_makes_the_axis_logarithmic(values: list[float | None], kind: str) -> None:
+    assert choose_scale(values)["type"] == kind
+
+
+def test_only_time_without_samples_is_a_gap() -> None:
+    kept = {history_slot(at): at for at in range(0, 9000, int(SAMPLE_S))}
+    history = [GpuSample(at, (GpuReading("a", 0, 90, None, None),)) for at in sorted(kept.values()) if not 2000 < at < 5000]
+    panel = build_heat_map(history, "use", 0, 7000)
+    assert panel.traces[0]["z"][0].count(None) == 1
+
+
+def test_curves_have_a_line_for_each_job(server: Running) -> None:
+    first, second = (trained(server, 1, 2, name).id for name in ("first", "second"))
+    traces = read_traces(server, f"/curves?job={first}&job={second}&x=time")
+    assert {name: trace["x"][-1] for name, trace in traces.items()} == {"first": pytest.approx(1), "second": pytest.approx(1)}
+
+
+def test_the_bars_of_usage_add_up_to_the_cost(server: Running, job: Job) -> None:
+    set_prices(server, Price(gpu_hour=3))
+    sums = {bar["name"]: sum(bar["y"]) for bar in read_figure(server, "/usage")["data"]}
+    assert sums == pytest.approx({"Jobs": 582, "Lost to failures": 18})
+
+
+def test_only_pages_with_a_chart_load_the_library(server: Running, job: Job) -> None:
+    paths = ("/jobs", "/nodes", f"/jobs/{job.id}/logs", f"/jobs/{job.id}")
+    assert [path for path in paths if "plotly" in server.http.get(path).text] == [f"/jobs/{job.id}"]
+
+
+@pytest.mark.exhaustive
+def test_a_zoom_loads_the_range_under_the_pointer(tab: Page, job: Job) -> None:
+    plot = tab.locator(".nsewdrag").first
+    width = plot.bounding_box()["width"]
+    plot.hover(position={"x": width / 2, "y": 90})
+    tab.mouse.down()
+    plot.hover(position={"x": width * 0.6, "y": 90}, force=True)
+    tab.mouse.up()
+    tab.wait_for_function(f"() => {DRAWN}.data[1].customdata[0] > 900")
+    assert float(re.findall(r"since=([\d.]+)", tab.url)[0]) == pytest.approx(job.created_at + LENGTH_S, abs=120)
+    plot.dblclick()
+    expect(tab).to_have_url(f"/jobs/{job.id}")
+
+
+@pytest.mark.exhaustive
+def test_smoothing_flattens_the_curve(tab: Page) -> None:
+    roughness = f"() => {DRAWN}.data[1].y.slice(-100).reduce((sum, y, at, ys) => sum + Math.abs(y - (ys[at - 1] ?? y)), 0)"
+    before = tab.evaluate(roughness)
+    tab.get_by_label("Smoothing").fill("0.9")
+    assert tab.evaluate(roughness) < before / 3
+
+
+@pytest.mark.exhaustive
+def test_a_click_on_a_mark_opens_its_incident(tab: Page, job: Job) -> None:
+    tab.locator(".point").last.hover(force=True)
+    expect(tab.get_by_text("Click for details")).to_be_visible()
+    tab.mouse.down()
+    tab.mouse.up()
+    expect(tab).to_have_url(f"/jobs/{job.id}/incidents/2/2")
+
+
+@pytest.mark.exhaustive
+def test_hostile_names_stay_text_in_charts(tab: Page, job: Job) -> None:
+    chart = tab.locator("live-chart")
+    tab.get_by_label("Metric").select_option(HOSTILE)
+    expect(chart.get_by_text(HOSTILE)).to_be_visible()
+    tab.goto(f"/curves?job={job.id}")
+    expect(chart.get_by_text(HOSTILE)).to_be_visible()
+    chart.hover()
+    expect(chart.get_by_text(HOSTILE)).to_have_count(2)
