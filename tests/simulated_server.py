@@ -38,8 +38,11 @@ from orchestrator.jobs.model.states import AttemptState, JobState
 from orchestrator.jobs.spec.job_spec import JobSpec
 from orchestrator.jobs.store.sql_store import SqlStore
 from orchestrator.nodes.model.node import Node, NodeState
+from orchestrator.nodes.rules.plan import NodePlanInput, plan_nodes
+from tests.orchestrator.nodes.fleet import fault
 from workers.contract.assignment import Assignment
 from workers.contract.group_spec import GroupSpec
+from workers.contract.health import GpuUsage, HealthReport, Usage
 from workers.contract.messages import (
     FailureClass,
     FollowUp,
@@ -104,6 +107,10 @@ class Cluster:
     def nodes(self) -> tuple[Node, ...]:
         taken = {place.node_id for nodes in self._groups.values() for place in nodes}
         return tuple(_node(number, free=not self._full and node_id(number) not in taken) for number in range(NODES))
+
+
+def busy_gpu(job_id: str) -> Usage:
+    return Usage(gpus=(GpuUsage(0, "H100", 90, 50, 70, job_id=job_id),))
 
 
 def node_id(number: int) -> str:
@@ -210,6 +217,10 @@ class Server:
         """Let each group report a failure that it has recovered from."""
         self._ask(("fail",))
 
+    def sicken(self) -> None:
+        """Give one node a warning, and a sample of its GPUs. Call this before ``work``."""
+        self._ask(("sicken",))
+
     def _ask(self, order: tuple[Any, ...]) -> Any:
         self._orders.send(order)
         return self._orders.recv()
@@ -249,6 +260,11 @@ def _serve(url: str, storage: str, full: bool, orders: Connection) -> None:
             case ("work",):
                 cluster.grows = True
                 control.reconciler.start()
+                orders.send(None)
+            case ("sicken",):
+                reports = {"node-0": HealthReport((fault("warn"),), "", clock.now())}
+                store.nodes.save(plan_nodes(NodePlanInput(store.nodes.records(), cluster.nodes(), reports=reports), clock.now()), None)
+                store.nodes.save_usage({"node-0": busy_gpu(next(iter(attempts)))}, control.lease.require(), clock.now())
                 orders.send(None)
             case ("fail",):
                 cluster.failed_at = time.time()

@@ -21,8 +21,10 @@ import pytest
 import yaml
 from prometheus_client.parser import text_string_to_metric_families
 
+from orchestrator.costs.rules.prices import Price
 from tests import simulated_server
 from tests.api.conftest import NoCluster, serving
+from tests.api.server_state import set_prices
 from tests.orchestrator.database.values import full_step, new_job, submitted
 from tests.orchestrator.nodes.fleet import Fleet, fault
 
@@ -40,7 +42,7 @@ needs_prometheus = pytest.mark.skipif(shutil.which("prometheus") is None, reason
 
 def filled(expression: str, interval: str = "5m") -> str:
     """Replace Grafana's variables."""
-    for name, text in {"$job": "keepstep", "$__interval": interval, "$__rate_interval": interval}.items():
+    for name, text in {"$job": "keepstep", "$__interval": interval, "$__rate_interval": interval, "$__range": "1h"}.items():
         expression = re.sub(re.escape(name) + r"\b", text, expression)
     assert "$" not in expression
     return expression
@@ -58,6 +60,8 @@ def metrics(tmp_path_factory: pytest.TempPathFactory, upgraded: Path) -> dict[st
         fleet.report(fault())
         del fleet.nodes["n0"]
         store.nodes.save(fleet.look(), None)  # a node that is sick and lost
+        store.nodes.save_usage({"n0": simulated_server.busy_gpu(new_job(1).id)}, server.control.lease.require(), 0)
+        set_prices(server, Price(gpu_hour=3))
         text = server.http.get("/metrics").text
     for sample in (sample for family in text_string_to_metric_families(text) for sample in family.samples):
         labels = found.setdefault(sample.name, defaultdict(set))
@@ -74,7 +78,8 @@ def test_metrics_and_labels_exist(metrics: dict[str, dict[str, set[str]]], name:
     for metric, conditions in selectors:
         assert metric in metrics
         for label, values in re.findall(r'(\w+)[=!]~?"(.*?)"', conditions):
-            assert label in TARGET_LABELS or set(values.split("|")) <= metrics[metric][label], f"{metric}{{{label}}}"
+            matched = [any(re.fullmatch(value, known) for known in metrics[metric].get(label, ())) for value in values.split("|")]
+            assert label in TARGET_LABELS or all(matched), f"{metric}{{{label}}}"
     known = TARGET_LABELS.union(*(metrics[metric] for metric, _ in selectors))
     grouped = {label for labels in re.findall(r"\b(?:by|on) \((.*?)\)", expression) for label in labels.split(", ") if label}
     assert grouped <= known
@@ -206,6 +211,7 @@ def test_every_panel_shows_data_in_a_real_prometheus(tmp_path: Path) -> None:
         wait_for(lambda: client.get("/rules").is_success)  # it answers 503 while it starts
         wait_for(lambda: has_data("keepstep_checkpoints"))
         time.sleep(3)  # so that Prometheus knows the time before the first failure
+        server.sicken()
         server.work()
         server.fail()
         for name, query in QUERIES.items():

@@ -174,23 +174,19 @@ def _node_metrics(
 
 
 def _gpu_metrics(usage: Mapping[str, Usage]) -> Iterator[Metric]:
-    labels = ["node", "gpu", "job_id"]
-    busy = GaugeMetricFamily(
-        "keepstep_gpu_utilization_ratio",
-        "Share of the time in which a GPU computes, 0 to 1.",
-        labels=labels,
-    )
-    memory = GaugeMetricFamily(
-        "keepstep_gpu_memory_ratio",
-        "Share of a GPU's memory that is in use, 0 to 1.",
-        labels=labels,
-    )
-    for node, sample in usage.items():
-        for gpu in sample.gpus:
-            for family, percent in ((busy, gpu.busy_percent), (memory, gpu.memory_percent)):
-                if percent is not None:
-                    family.add_metric([node, str(gpu.index), gpu.job_id or ""], percent / 100)
-    yield from (busy, memory)
+    gpus = {
+        (node, str(gpu.index), gpu.job_id or ""): gpu
+        for node, sample in usage.items()
+        for gpu in sample.gpus
+    }
+    for name, description, field, divisor in (
+        ("utilization_ratio", "Share of the time in which a GPU computes.", "busy_percent", 100),
+        ("memory_ratio", "Share of a GPU's memory that is in use.", "memory_percent", 100),
+        ("temperature_celsius", "Temperature of a GPU's hottest sensor.", "temperature_c", 1),
+    ):
+        readings = {key: getattr(gpu, field) for key, gpu in gpus.items()}
+        values = {key: value / divisor for key, value in readings.items() if value is not None}
+        yield _build_gauge(f"keepstep_gpu_{name}", description, ["node", "gpu", "job_id"], values)
 
 
 def _server_metrics(
