@@ -69,5 +69,3 @@ def test_a_bundle_keeps_its_owners(tmp_path: Path) -> None:
     """
     query = "SELECT owner FROM owners WHERE item = 'abc' ORDER BY owner"
     assert upgrade_with(tmp_path, change, query) == ["project:vision", "user:ada"]
-
-

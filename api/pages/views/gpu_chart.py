@@ -24,7 +24,7 @@ def build_node_chart(history: Sequence[GpuSample]) -> charts.Figure | None:
     """Return a panel for each signal, with a line for each GPU. ``history``: oldest first."""
     samples = _mark_gaps(history)
     times = [round(1000 * sample.at) for sample in samples]
-    panels = []
+    panels: list[charts.ChartPanel] = []
     for signal, unit in UNITS.items():
         lines = [
             charts.draw_line(f"GPU {number}", times, values, number or 0, showlegend=not panels)

@@ -55,8 +55,7 @@ def _write_samples(
     """
     slot = history_slot(at)
     samples = {
-        owner: _SAMPLE.dump_json(sample_gpus(gpus, at)).decode()
-        for owner, gpus in by_owner.items()
+        owner: _SAMPLE.dump_json(sample_gpus(gpus, at)).decode() for owner, gpus in by_owner.items()
     }
     upsert(
         connection,

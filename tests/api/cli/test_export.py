@@ -97,7 +97,7 @@ def test_a_job_starts_from_a_path(server: Running, code: Path, tmp_path: Path) -
         submitted = Client().submit(spec)
         assert_nodes_restore(server, submitted, tmp_path)
     assert f"step 20 of {path}" in CliRunner().invoke(app, ["get", submitted["id"]]).stdout
-    assert f"step 20 of {path}" in server.http.get(f"/jobs/{submitted['id']}").text
+    assert f"step 20 of {path}" in server.http.get(f"/jobs/{submitted['id']}/spec").text
     tar = code / "from/step.tar"
     tar.write_bytes(tar.read_bytes().replace(np.int64(5000).tobytes(), bytes(8)))
     assert "does not match its checksum" in str(catalog.stage_checkpoint(str(tar), tmp_path, "staged", [0], 1))

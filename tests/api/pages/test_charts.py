@@ -23,7 +23,7 @@ from tests.browser import browser
 from tests.orchestrator import make
 from workers.contract.health import GpuUsage, Usage
 
-HOSTILE = "<a href='//evil.example'>x</a>"
+HOSTILE = "<a href='https:evil.example'>x"
 DRAWN = "document.querySelector('.js-plotly-plot')"
 
 

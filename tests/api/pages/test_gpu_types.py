@@ -72,7 +72,7 @@ def test_the_smallest_job_gets_the_same_defaults_everywhere(server: Running, clu
         keepstep("submit", "-d", "-f", str(file)).stderr,
         keepstep("get", "train").stdout,
     ]
-    for text in (*texts, visitor.get("/jobs/train").text):
+    for text in (*texts, visitor.get("/jobs/train/spec").text):
         for setting in ("name=train", "resources.processes_per_node=2", "resources.memory_gb=28"):
             assert setting in text
     assert "idle GPUs" in keepstep("submit", "-d", "-f", str(file), "--set", "resources.processes_per_node=1").stderr

@@ -27,7 +27,7 @@ print("done")
 def test_a_download_of_outputs_survives_a_killed_server(server: Server, tmp_path: Path) -> None:
     job = server.submit({"train.py": "open('w', 'wb').write(b'0123456789' * 5_000_000)"}, framework="plain", outputs={"model": "w"})
     assert job.wait()["state"] == "SUCCEEDED"
-    assert "outputs/model/w" in server.http.get(f"/jobs/{job.id}").text
+    assert "outputs/model/w" in server.http.get(f"/jobs/{job.id}/files").text
     seen: list[int] = []
 
     def kill_once(done: int, total: int) -> None:
