@@ -41,7 +41,7 @@ from keepstep.cli.output import show, terminal
 from keepstep.client.errors import BadInput, ClientError, StillRunning
 
 SECTIONS = {
-    "Must I act?": ("status",),
+    "Overview": ("status",),
     "Jobs": ("run", "submit", "ls", "wait", "cancel", "suspend", "resume", "retry", "job"),
     "Look inside a job": ("get", "logs", "events", "incidents", "drill", "open"),
     "Results and numbers": ("download", "usage", "study"),

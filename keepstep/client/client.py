@@ -13,7 +13,7 @@ import uuid
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
-from itertools import count, islice
+from itertools import count, islice, takewhile
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, Any, Literal, cast
 from urllib.parse import quote
@@ -235,19 +235,27 @@ class Client(NodeClient, AccountClient, TargetClient):
         limit: int | None = None,
         project: str | None = None,
         user: str | None = None,
+        *,
+        active_first: bool = False,
+        max_ended: int | None = None,
     ) -> Sequence[Job]:
         """Return jobs, newest first.
 
         ``labels``: texts ``name=value`` that must all match. ``limit``: how many at most.
-        ``user``: only the jobs that this user submitted.
+        ``user``: only the jobs that this user submitted. ``active_first``: active jobs by state,
+        then those that ended last. ``max_ended``: stop after so many ended jobs.
         """
         filters = {
             "state": state,
             "project": project,
             "user": user,
             "label": [*labels] or None,
+            "active_first": active_first or None,
         }
         jobs = self._server.iter_items("/jobs", limit=min(limit or PAGE, PAGE), **filters)
+        if max_ended is not None:
+            ended = count()
+            jobs = takewhile(lambda job: job["state"] not in FINAL or next(ended) < max_ended, jobs)
         return [*islice(jobs, limit)]
 
     def get(self, job: str) -> Job:

@@ -168,6 +168,10 @@ class Job(TypedDict):
     """
     world_size: int
     """Number of ranks."""
+    nodes: list[str]
+    """Names of the nodes that it holds now, including spares."""
+    gpus: int
+    """The GPUs that it holds. If it holds no nodes, those that its spec asks for."""
     folder: str
     """Path or URL of the job's checkpoints and logs. If it is a path, files that the script writes
     are in its `work/`.

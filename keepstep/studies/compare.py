@@ -12,14 +12,14 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, replace
 
 from keepstep.client.errors import BadInput
-from keepstep.common.formatting.units import format_number, format_percent
+from keepstep.common.formatting.units import format_number
 from keepstep.frameworks.registry import FRAMEWORKS
 from keepstep.studies import compare_report, equal_work
 from keepstep.studies.equal_work import Candidate, Candidates, EqualWork, RunLength
 from keepstep.studies.findings import Bar, Findings, MedianRange, flatten_ranges, format_figure
-from keepstep.studies.full_run import RunEstimate, describe_method, estimate_run
+from keepstep.studies.full_run import RunEstimate, estimate_run
 from keepstep.studies.study import HOUR, Options, Spec, Study
-from keepstep.studies.trial import WINDOW, NoAnswerError, Trial
+from keepstep.studies.trial import NoAnswerError, Trial
 
 QUESTION = "Which of these jobs should we run?"
 NOISE_SHARE = 0.05  # smaller differences never count
@@ -315,13 +315,8 @@ def _label_job(job: Candidate) -> str:
 def _write_notes(
     study: Study, jobs: Candidates, killed: Mapping[str, Trial], ranking: Ranking
 ) -> Iterator[str]:
-    yield (
-        "A difference counts if the ranges do not overlap, "
-        f"and it is above {format_percent(NOISE_SHARE)}."
-    )
-    if study.options.target:
-        yield f"A job has reached the target when the mean of its last {WINDOW} values has."
-    elif len({job.batch for job in jobs.values()} - {None}) > 1:
+    """Yield only what is special about this comparison. The guide explains the method."""
+    if not study.options.target and len({job.batch for job in jobs.values()} - {None}) > 1:
         yield "A larger batch may need more samples for the same result. Measure that with --until."
     for key, job in jobs.items():
         steps = ranking.runs[key].steps
@@ -329,8 +324,5 @@ def _write_notes(
             yield f"{job.name} is priced for {steps:,} steps, not its own {own_steps:,}."
         if killed[key].recovery_failed:
             yield f"{job.name} did not survive its kill, so each failure costs half of its run."
-    yield from describe_method(study)
     if not ranking.is_priced:
         yield "The server lacks a price for these nodes, so only the hours of the hardware count."
-    elif study.options.wage is None:
-        yield "The work of people is not counted. Add it with --hours and --wage."

@@ -41,11 +41,17 @@ def serialize_jobs(use_cases: UseCases, jobs: Sequence[Job]) -> list[schemas.Job
     """Read the warnings of jobs, and return the jobs as the REST API shows them."""
     warnings = use_cases.queries.warnings([job.id for job in jobs])
     now = use_cases.clock.now()
-    return [serialize_job(job, warnings[job.id], use_cases.folder_of(job), now) for job in jobs]
+    held = use_cases.queries.held_nodes([job.id for job in jobs])
+    return [
+        serialize_job(job, warnings[job.id], use_cases.folder_of(job), now, held.get(job.id, ()))
+        for job in jobs
+    ]
 
 
-def serialize_job(job: Job, warnings: Sequence[JobEvent], folder: str, now: float) -> schemas.Job:
-    """Return a job as the REST API shows it."""
+def serialize_job(
+    job: Job, warnings: Sequence[JobEvent], folder: str, now: float, held: Sequence[NodePlace] = ()
+) -> schemas.Job:
+    """Return a job as the REST API shows it. ``held``: its nodes."""
     # The work that the job would lose now if a rank failed, and if a node failed.
     rank_loss, node_loss = estimate_work_at_risk(job) or (None, None)
     return copy_fields(
@@ -61,6 +67,8 @@ def serialize_job(job: Job, warnings: Sequence[JobEvent], folder: str, now: floa
             for kind, (used, limit) in count_budget_use(job, now).items()
         },
         world_size=job.spec.resources.world_size,
+        nodes=[*dict.fromkeys(place.label for place in held)],
+        gpus=job.spec.resources.gpus_per_node * (len(held) or job.spec.resources.nodes),
         suspended_at=job.suspended_at if job.state is JobState.SUSPENDED else None,
         origin=_serialize_origin(job.origin),
         folder=folder,

@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from keepstep.schemas import Idle, Ledger, Totals, UsageGroup, UsageReport
 
 ROWS = 50
+MIN_SHARE = 0.01
 CSV_FIELDS = (
     "key",
     "name",
@@ -201,7 +202,7 @@ def _print_groups(report: UsageReport, group_by: str) -> None:
 
 
 def _print_buckets(totals: Totals) -> None:
-    """Print what the held time was spent on, the largest share first."""
+    """Print what the held time was spent on, the largest share first, down to 1 %."""
     shares = totals["share_by_bucket"]
     costs = totals["cost_by_bucket"]
     rows = [
@@ -212,7 +213,7 @@ def _print_buckets(totals: Totals) -> None:
             _format_share(shares[bucket]),
         )
         for bucket in sorted(shares, key=lambda bucket: -shares[bucket])
-        if shares[bucket]
+        if shares[bucket] >= MIN_SHARE
     ]
     print()
     columns = ["SPENT ON", "TIME", totals["currency"] or "COST", f"OF {totals['basis'].upper()}"]

@@ -3,22 +3,25 @@
 from __future__ import annotations
 
 import shlex
+from collections import Counter
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Any
 
 from keepstep.cli.commands import costs
 from keepstep.cli.output import show
 from keepstep.common.formatting.speed import find_last_step_time, format_speed
-from keepstep.common.formatting.units import format_quantity
+from keepstep.common.formatting.units import format_names, format_quantity
 
 if TYPE_CHECKING:
-    from keepstep.schemas import Job, Ledger, Rank
+    from keepstep.schemas import Incident, Job, Ledger, Rank
 
 MAX_NODES = 8  # to name
 FactRows = Iterator[tuple[str, Any]]
 
 
-def list_job_facts(job: Job, ranks: Sequence[Rank], ledger: Ledger) -> list[tuple[str, Any]]:
+def list_job_facts(
+    job: Job, ranks: Sequence[Rank], ledger: Ledger, incidents: Sequence[Incident]
+) -> list[tuple[str, Any]]:
     """Return the (label, value) lines of `keepstep get`, the most urgent first.
 
     Lines with an empty value are left out.
@@ -33,9 +36,10 @@ def list_job_facts(job: Job, ranks: Sequence[Rank], ledger: Ledger) -> list[tupl
         *_describe_progress(job, ranks),
         *_describe_times(job),
         ("nodes", _describe_nodes(job, ranks)),
+        ("GPUs", job["gpus"]),
         ("cost", costs.summarize_totals(ledger)),
         ("max_cost", f"{max_cost:,.10g}" if max_cost else None),
-        *_describe_recovery(job),
+        *_describe_recovery(job, incidents),
         *_describe_related_jobs(job),
         ("command", f"`{shlex.join(spec['command'])}`"),
         ("framework", ", ".join(filter(None, (spec["framework"], spec["strategy"])))),
@@ -103,11 +107,10 @@ def _describe_nodes(job: Job, ranks: Sequence[Rank]) -> str:
     names = [*dict.fromkeys(rank["node_name"] for rank in ranks)]
     if not names or job["state"] in ("PENDING", "SUSPENDED"):
         return ""
-    more = f" and {len(names) - MAX_NODES} more" if len(names) > MAX_NODES else ""
-    return f"{', '.join(names[:MAX_NODES])}{more} ({format_quantity(len(ranks), 'rank')})"
+    return f"{format_names(names, MAX_NODES)} ({format_quantity(len(ranks), 'rank')})"
 
 
-def _describe_recovery(job: Job) -> FactRows:
+def _describe_recovery(job: Job, incidents: Sequence[Incident]) -> FactRows:
     """Yield what protects the job, what a failure would cost now, and its restarts."""
     yield "protection", show.format_protection(job)
     if job["checkpoint_step"] is not None:
@@ -116,7 +119,11 @@ def _describe_recovery(job: Job) -> FactRows:
     if saving:
         percent = 100 * saving["bytes"] // max(1, saving["total_bytes"])
         yield "saving", f"step {saving['step']:,}, {percent} % written"
-    yield "restarts", job["restarts"]
+    causes = Counter(incident["cause"] for incident in incidents).most_common()
+    by_cause = ", ".join(f"{count} {cause}" for cause, count in causes)
+    yield "restarts", f"{job['restarts']} ({by_cause})" if causes else job["restarts"]
+    for last in incidents[-1:]:
+        yield "last incident", f"{show.format_time(last['at'])}: {show.format_evidence(last)}"
     # Each class of failure has its own budget of restarts. Show only those that the job has drawn
     # on.
     restarts_left = {

@@ -35,7 +35,7 @@ from keepstep.cli.output.follow import follow_logs
 from keepstep.client.client import Client
 from keepstep.client.errors import BadInput, ServerDown
 from keepstep.common.formatting.speed import format_speed
-from keepstep.common.formatting.units import format_quantity
+from keepstep.common.formatting.units import format_names, format_quantity
 from keepstep.common.validation.secret_detection import find_secrets
 from keepstep.frameworks.registry import base_framework
 from keepstep.launcher.command import command_line
@@ -47,6 +47,7 @@ if TYPE_CHECKING:
     from keepstep.client.submission.job_file import LoadedJobSpec
     from keepstep.schemas import Job, JobState, Plan
 
+RECENT_JOBS = 10
 DetachOption = Annotated[bool, typer.Option("-d", "--detach", help="Print the id and return.")]
 WaitOption = Annotated[
     bool, typer.Option("--wait", help="Wait until the job ends, without printing logs.")
@@ -417,9 +418,7 @@ def ls(
         list[str] | None,
         typer.Option(help="Show only jobs with the label NAME=VALUE. If repeated, all must match."),
     ] = None,
-    limit: Annotated[
-        int | None, typer.Option(min=1, help="Show at most this many jobs. Default: all.")
-    ] = None,
+    limit: Annotated[int | None, typer.Option(min=1, help="Show at most this many jobs.")] = None,
     project: Annotated[str | None, typer.Option(help="Show only jobs of this project.")] = None,
     user: Annotated[
         str | None, typer.Option(help="Show only jobs that this user submitted.")
@@ -434,7 +433,9 @@ def ls(
     as_json: AsJson = False,
     state_dir: StateDir = None,
 ) -> None:
-    """List jobs, newest first, or rank them by a metric.
+    """List the active jobs and the ten that ended last, or rank jobs by a metric.
+
+    With --limit, --state, --label or --json, it lists older jobs too.
 
     A narrow terminal leaves out columns. To see all of them, pipe the output: `keepstep ls | cat`.
     """
@@ -442,12 +443,15 @@ def ls(
         raise BadInput("--minimize: cannot be combined with --maximize; choose one")
     metric = minimize or maximize
     client = connect(state_dir)
+    is_brief = not (limit or state or label or metric or as_json)
     jobs = client.list(
         cast("JobState | None", state and state.upper()),
         label or (),
         None if metric else limit,
         project,
         user,
+        active_first=not (metric or as_json),
+        max_ended=RECENT_JOBS if is_brief else None,
     )
     if metric:
         ranking = client.rank(jobs, metric, maximize=bool(maximize))[:limit]
@@ -463,13 +467,14 @@ def ls(
 
 def _print_job_table(jobs: Sequence[Job]) -> None:
     """Print a row for each job. Project and user appear only if some job lacks the default."""
-    columns = ["ID", "NAME", "STATE", "REASON", "STEP", "SPEED", "RESTARTS", "AGE", "ETA"]
+    columns = ["ID", "NAME", "STATE", "GPUS", "NODES", "STEP", "SPEED", "RESTARTS", "AGE", "ETA"]
     rows = [
         [
             j["id"],
             j["name"],
             j["state"],
-            j["reason"],
+            j["gpus"] or None,
+            format_names(j["nodes"], limit=2),
             j["step"],
             format_speed(j["steps_per_second"]),
             j["restarts"],
@@ -479,11 +484,10 @@ def _print_job_table(jobs: Sequence[Job]) -> None:
         for j in jobs
     ]
     names_repeat = len({job["name"] for job in jobs}) < len(jobs)
+    figures = ["GPUS", "STEP", "NODES", "SPEED", "ETA"]
     # A narrow terminal keeps as many of these as fit, in this order. The id comes first only if
     # names are ambiguous.
-    preferred_columns = (
-        ["ID", "SPEED", "STEP", "ETA"] if names_repeat else ["SPEED", "STEP", "ETA", "ID"]
-    )
+    preferred_columns = ["ID", *figures] if names_repeat else [*figures, "ID"]
     owners = {"PROJECT": [job["project"] for job in jobs], "USER": [job["user"] for job in jobs]}
     defaults = {"PROJECT": "default", "USER": "admin"}
     for column, names in owners.items():
@@ -492,7 +496,7 @@ def _print_job_table(jobs: Sequence[Job]) -> None:
             rows = [[*row, name] for row, name in zip(rows, names, strict=True)]
             preferred_columns.append(column)
     # The last argument lists the optional columns, the most important first.
-    show.print_listing(columns, rows, (*preferred_columns, "RESTARTS", "AGE", "REASON"))
+    show.print_listing(columns, rows, (*preferred_columns, "RESTARTS", "AGE"))
 
 
 def _format_eta(job: Job) -> str | None:
@@ -526,13 +530,18 @@ def get(
     if as_json:
         show.print_json(details)
     else:
+        job_id = details["id"]
+        incidents = client.incidents(job_id) if details["restarts"] else ()
         show.print_facts(
-            list_job_facts(details, client.ranks(details["id"]), client.ledger(details["id"]))
+            list_job_facts(details, client.ranks(job_id), client.ledger(job_id), incidents)
         )
 
 
 def cancel(
-    job: JobOrLabels = None,
+    jobs: Annotated[
+        list[str] | None,
+        typer.Argument(metavar="JOB...", help="Job ids or names. Leave them out with --label."),
+    ] = None,
     labels: LabelsOption = None,
     project: ProjectOption = None,
     grace: Annotated[
@@ -548,26 +557,28 @@ def cancel(
     as_json: AsJson = False,
     state_dir: StateDir = None,
 ) -> None:
-    """Stop a job for good, and keep its newest state as a checkpoint. `keepstep wait` returns when
-    it has stopped.
+    """Stop jobs for good, and keep their newest state as a checkpoint. `keepstep wait` returns when
+    one has stopped.
 
     To shorten the grace period, run it again with a smaller `--grace` or with `--force`.
     """
-    _require_job_or_labels(job, labels)
+    _require_job_or_labels(jobs, labels)
     client = connect(state_dir, reason)
-    if job is None:
+    if not jobs:
         job_ids = client.cancel_all(labels or (), grace, force, project)
         _print_affected_jobs(job_ids, "cancel requested for", as_json)
         return
-    changed = client.cancel(job, grace, force)
-    _print_request_result(
-        changed, "cancel requested; the job is still", as_json, goal_state="CANCELLED"
-    )
+    # Find all first, so that a misspelled name cancels nothing.
+    for job_id in [client.get(job)["id"] for job in jobs] if len(jobs) > 1 else jobs:
+        changed = client.cancel(job_id, grace, force)
+        _print_request_result(
+            changed, "cancel requested; the job is still", as_json, goal_state="CANCELLED"
+        )
 
 
-def _require_job_or_labels(job: str | None, labels: list[str] | None) -> None:
+def _require_job_or_labels(job: Sequence[str] | None, labels: list[str] | None) -> None:
     if (job is None) == (labels is None):
-        raise BadInput("JOB: name either one job, or many with `--label NAME=VALUE`")
+        raise BadInput("JOB: either name the job, or choose jobs with `--label NAME=VALUE`")
 
 
 def _print_affected_jobs(job_ids: Sequence[str], summary: str, as_json: bool) -> None:

@@ -60,7 +60,7 @@ def nodes(as_json: AsJson = False, state_dir: StateDir = None) -> None:
             f"\n{len(unhealthy) - MAX_EXPLAINED_NODES} more nodes are not healthy. "
             "`keepstep node get NODE` explains each."
         )
-    print_cluster_warnings(workers, client.cluster()["alarms"])
+    _print_cluster_warnings(workers, client.cluster()["alarms"])
 
 
 def _print_node_table(workers: Sequence[Node]) -> None:
@@ -139,7 +139,7 @@ def get(name: NodeArgument, as_json: AsJson = False, state_dir: StateDir = None)
             for event in node_info["history"][-MAX_HISTORY_EVENTS:]
         ]
         show.print_table(["AT", "BY", "EVENT"], rows)
-    print_cluster_warnings([node_info], client.cluster()["alarms"])
+    _print_cluster_warnings([node_info], client.cluster()["alarms"])
 
 
 def _list_node_facts(node_info: Node) -> list[tuple[str, Any]]:
@@ -189,7 +189,7 @@ def uncordon(
 
 @node.command()
 def drain(
-    name: NodeArgument,
+    names: Annotated[list[str], typer.Argument(metavar="NODE...", help="Node names or ids.")],
     reason: NodeReasonOption,
     deadline: Annotated[
         str | None,
@@ -201,24 +201,28 @@ def drain(
     as_json: AsJson = False,
     state_dir: StateDir = None,
 ) -> None:
-    """Cordon a node and move its jobs to other nodes.
+    """Cordon nodes and move their jobs to other nodes.
 
-    Waits until all jobs have left. Exits with code 1 if the drain was stopped before that.
+    Waits until all jobs have left. Exits with code 1 if a drain was stopped before that.
 
     With --deadline, a job that cannot move in time saves its state and returns to the queue.
     """
     client = connect(state_dir)
     deadline_s = None if deadline is None else _parse_seconds(deadline, "--deadline")
-    node_info = client.drain(name, reason, deadline_s)
+    # Find all first, so that a misspelled name drains nothing. Wait only once all are cordoned.
+    found = [client.node(name)["name"] for name in names]
+    drained = [client.drain(name, reason, deadline_s) for name in found]
     if not detach:
         waiting_for = "its jobs to move. Each keeps running here until another node is ready for it"
         if deadline:
             waiting_for += ", or the deadline is near"
-        node_info = _wait_while(
-            client, node_info, lambda n: n["status"] == "draining", waiting_for, as_json
-        )
-    _print_node(node_info, as_json)
-    if node_info["wish"] != "draining":  # someone has stopped the drain
+        drained = [
+            _wait_while(client, one, lambda n: n["status"] == "draining", waiting_for, as_json)
+            for one in drained
+        ]
+    for node_info in drained:
+        _print_node(node_info, as_json)
+    if any(one["wish"] != "draining" for one in drained):  # someone has stopped the drain
         raise typer.Exit(1)
 
 
@@ -298,7 +302,7 @@ def reset_breaker(
         show.print_line("KeepStep cordons sick nodes again.")
 
 
-def print_cluster_warnings(items: Sequence[Node], alarms: Sequence[Alarm]) -> None:
+def _print_cluster_warnings(items: Sequence[Node], alarms: Sequence[Alarm]) -> None:
     """Print the problems of the whole cluster."""
     for alarm in alarms:
         show.print_line(f"\nALARM since {show.format_time(alarm['since'])}: {alarm['message']}")

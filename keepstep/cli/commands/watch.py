@@ -162,36 +162,32 @@ def incidents(
     if as_json:
         show.print_json_items(items)
         return
-    shown_columns = show.print_listing(
-        ["AT", "CAUSE", "CLASS", "RANK", "ACTION", "LOST", "FROM", "TOOK", "RESUME", "MESSAGE"],
+    show.print_listing(
+        ["AT", "CAUSE", "RANK", "ACTION", "LOST", "FROM", "TOOK", "RESUME", "MESSAGE"],
         [
             [
                 show.format_time(i["at"]),
                 i["cause"],
-                i["class"],
                 i["blamed_rank"],
                 i["action"],
                 _format_lost_steps([i]),
                 _name_restore_source(i),
                 _format_lost_time([i]),
                 i.get("verification"),
-                mark_if_from_job(i["message"]),
+                show.format_evidence(i),
             ]
             for i in items
         ],
         # A narrow terminal leaves out some of these columns. The most important comes first.
-        optional=("RANK", "LOST", "TOOK", "RESUME", "ACTION", "FROM", "MESSAGE", "CLASS"),
+        optional=("RANK", "LOST", "TOOK", "RESUME", "ACTION", "FROM", "MESSAGE"),
     )
     if not items:
         show.print_remark(
             "No incidents. `keepstep events JOB` also shows planned restarts, such as for a reboot."
         )
-    # The terminal was too narrow for the messages, so print at least the newest.
-    elif "MESSAGE" not in shown_columns:
+    else:
         print()
         show.print_line(f"Newest: {mark_if_from_job(items[-1]['message'])}")
-        if len(items) > 1:
-            show.print_line("`keepstep events JOB` describes the earlier ones.")
     if len(items) > FEW_INCIDENTS:
         _print_sums_by_cause(items)
     _print_incident_remarks(items)

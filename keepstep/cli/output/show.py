@@ -12,6 +12,7 @@ import os
 import sys
 from collections.abc import Iterable, Mapping, Sequence
 from datetime import datetime, timezone
+from textwrap import shorten
 from typing import TYPE_CHECKING, Any, TextIO
 
 from keepstep.cli.output.layout import (
@@ -36,6 +37,7 @@ BAD_INPUT = 2
 TIMED_OUT = 4
 DEFAULT_WIDTH = 80  # of a terminal that does not report its width
 INTERRUPTED = 130
+MAX_EVIDENCE = 90  # characters
 MAX_LEFT_OUT = 5  # ignore rules to list
 COLORS = {
     "RUNNING": "green",
@@ -123,8 +125,8 @@ def print_table(
 
 def print_listing(
     columns: Sequence[str], rows: Iterable[Sequence[Any]], optional: Sequence[str]
-) -> list[str]:
-    """Print a table with one line per row, and return the columns that it shows.
+) -> None:
+    """Print a table with one line per row.
 
     A narrow terminal leaves out ``optional`` columns, of which the first is the most important.
     """
@@ -132,7 +134,6 @@ def print_listing(
     kept_indexes = choose_columns(columns, texts, _terminal_width(sys.stdout), optional)
     shown_columns = [columns[index] for index in kept_indexes]
     print_table(shown_columns, [[row[index] for index in kept_indexes] for row in texts])
-    return shown_columns
 
 
 def print_facts(pairs: Iterable[tuple[str, Any]]) -> None:
@@ -253,6 +254,11 @@ def print_upload_summary(summary: dict[str, Any]) -> None:
 
 def format_event(event: Mapping[str, Any]) -> str:
     return f"{event['reason']}: {mark_if_from_job(event['message'], event['source'])}"
+
+
+def format_evidence(incident: Mapping[str, Any]) -> str:
+    """Return what shows a failure, short enough for a row."""
+    return mark_if_from_job(shorten(incident["evidence"], MAX_EVIDENCE, placeholder="…"))
 
 
 def format_warnings(warnings: Sequence[Mapping[str, Any]]) -> list[str]:

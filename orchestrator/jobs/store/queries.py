@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Sequence
 from typing import Any, TypeVar
 
+from pydantic import TypeAdapter
 from sqlalchemy import (
     Connection,
     Engine,
@@ -40,18 +41,19 @@ from orchestrator.database.tables import (
 )
 from orchestrator.errors import RefusedError
 from orchestrator.jobs.model.entities import Attempt, AwaitedJob, Job, JobEvent, TrackedCheckpoint
-from orchestrator.jobs.model.states import FINAL, JobState
+from orchestrator.jobs.model.states import FINAL, AttemptState, JobState
 from orchestrator.jobs.rules.insights.metrics import JobMetrics
 from orchestrator.jobs.store.job_lists import build_job_filters, read_job_page
 from orchestrator.jobs.store.metrics import read_job_metrics
 from orchestrator.nodes.rules.gpu_use import GpuSample
 from orchestrator.nodes.store.gpu_history import read_samples
-from workers.contract.messages import Incident
+from workers.contract.messages import Incident, NodePlace
 
 T = TypeVar("T")
 IDS_PER_QUERY = 10_000  # databases limit the number of parameters
 FINAL_STATES = sorted(state.value for state in FINAL)
 OPEN_STATES = sorted(state.value for state in JobState if not state.final)
+_PLACES = TypeAdapter(list[NodePlace])
 
 # These run often, and building a statement takes longer than running it.
 _BY_ID = select(JOBS).where(JOBS.c.id == bindparam("ref"))
@@ -275,6 +277,13 @@ class JobQueries:
                 )
             ),
         )
+
+    def held_nodes(self, job_ids: Collection[str]) -> dict[str, list[NodePlace]]:
+        """Return by job id the nodes that these jobs hold, if any."""
+        query = select(ATTEMPTS.c.job_id, ATTEMPTS.c.nodes).where(
+            ATTEMPTS.c.job_id.in_(job_ids), ATTEMPTS.c.state != AttemptState.ENDED.value
+        )
+        return {job_id: _PLACES.validate_json(places) for job_id, places in self._rows(query)}
 
     def attempt(self, job_id: str, number: int) -> Attempt | None:
         return self._read_one(

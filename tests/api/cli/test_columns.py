@@ -74,7 +74,12 @@ def test_output_without_a_terminal_is_not_cut_or_wrapped(server: Running, jobs: 
     named = server.http.get(f"/api/v1/jobs/{jobs[0]}").json()["name"]
     assert named in keepstep("ls").stdout
     assert len(keepstep("ls").stdout.splitlines()) == 3
-    assert PROSE in keepstep("incidents", jobs[0]).stdout
+
+
+def test_a_piped_row_of_incidents_stays_short(server: Running, jobs: tuple[str, str]) -> None:
+    table, newest = keepstep("incidents", jobs[0]).stdout.split("\n\n")
+    assert max(map(len, table.splitlines())) < 200
+    assert PROSE[1:] in newest
 
 
 @pytest.mark.parametrize("command", [[], *([name] for name in get_command(app).commands)])  # type: ignore[attr-defined]
@@ -98,8 +103,9 @@ def test_columns_that_do_not_fit_follow_below() -> None:
 
 
 def test_the_help_lists_every_command_once_by_subject() -> None:
-    lines = ("Jobs:" + CliRunner().invoke(app, ["--help"]).output.partition("\nJobs:")[2]).splitlines()
+    lines = ("Overview:" + CliRunner().invoke(app, ["--help"]).output.partition("\nOverview:")[2]).splitlines()
     assert [line for line in lines if line[:1].strip()] == [
+        "Overview:",
         "Jobs:",
         "Look inside a job:",
         "Results and numbers:",

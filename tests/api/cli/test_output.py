@@ -35,7 +35,8 @@ def table(header: str, *command: str) -> list[str]:
 def test_lists_have_one_line_per_row_and_whole_names(server: Running, name: str) -> None:
     job = trained(server, text=name)
     _, row = table("NAME", "ls")
-    assert (name in row.split(), "3.6 s/step" in row) == (True, True)
+    assert name in row.split()
+    assert "2000" in row.split()
     _, row = table("NAME", "usage")
     assert name in row.split()
     _, first, second = table("CAUSE", "incidents", job.id)
@@ -74,9 +75,9 @@ def test_get_does_not_take_old_rank_reports_for_a_stall(server: Running) -> None
     job, client = trained(server), Client()
     found, ranks = client.get(job.id), client.ranks(job.id)
     ranks[0]["step_at"] = found["created_at"]
-    assert "last step" in dict(list_job_facts(found, ranks, client.ledger(job.id)))["speed"]
+    assert "last step" in dict(list_job_facts(found, ranks, client.ledger(job.id), ()))["speed"]
     found["step"] = 10**9
-    assert "last step" not in dict(list_job_facts(found, ranks, client.ledger(job.id)))["speed"]
+    assert "last step" not in dict(list_job_facts(found, ranks, client.ledger(job.id), ()))["speed"]
 
 
 def test_get_leaves_out_empty_fields(server: Running) -> None:

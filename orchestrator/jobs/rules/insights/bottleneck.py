@@ -146,20 +146,17 @@ def find_bottleneck(attempt: Attempt | None, spec: JobSpec) -> BottleneckVerdict
     message = (
         f"Computing takes {format_percent(share)} of each step. Little time is lost to waiting."
     )
-    return BottleneckVerdict(BottleneckKind.COMPUTE, message, _advise_on_size(attempt, spec), share)
+    return BottleneckVerdict(BottleneckKind.COMPUTE, message, _advise_on_gpus(attempt, spec), share)
 
 
-def _advise_on_size(attempt: Attempt | None, spec: JobSpec) -> str:
-    """Return the advice for a job that is limited by computing.
-
-    Never suggest a larger job to one that may not use the GPUs that it has.
-    """
+def _advise_on_gpus(attempt: Attempt | None, spec: JobSpec) -> str:
+    """Return the advice for a job that is limited by computing, but may not use all its GPUs."""
     meter = attempt.meter if attempt else None
     if meter is not None and meter.idle_gpus:
         return USE_ALL_GPUS
     if spec.has_gpus_without_rank or (meter is not None and meter.had_idle_gpus):
         return "Check on the job's page that all its GPUs work."
-    return "`keepstep study scaling` shows whether a larger job would pay off."
+    return ""
 
 
 def _data_verdict(share: float, spec: JobSpec) -> BottleneckVerdict:

@@ -58,13 +58,12 @@ def test_verdict(times: list[StepTimes | None], kind: str, words: str) -> None:
 @pytest.mark.parametrize(
     ("gpus", "meter", "advice"),
     [
-        (1, None, "a larger job"),
         (2, None, "all its GPUs work"),
         (1, AttemptMeter(0, (), had_idle_gpus=True), "all its GPUs work"),
         (1, AttemptMeter(0, (), idle_gpus={"n1": 1}), "Lower resources.gpus_per_node"),
     ],
 )
-def test_a_job_with_idle_gpus_is_not_advised_to_grow(gpus: int, meter: AttemptMeter | None, advice: str) -> None:
+def test_a_job_with_idle_gpus_is_advised_to_use_them(gpus: int, meter: AttemptMeter | None, advice: str) -> None:
     report = RankReport(0, 0, "n1", 0, 0, 1, RankState.LAUNCHED, recent_times=rank())
     spec = make.spec(framework="pytorch", resources={"gpus_per_node": gpus, "processes_per_node": 1})
     assert advice in find_bottleneck(make.attempt(ranks=(report,), meter=meter), spec).next_step
