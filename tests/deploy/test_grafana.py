@@ -22,9 +22,11 @@ import yaml
 from prometheus_client.parser import text_string_to_metric_families
 
 from orchestrator.costs.rules.prices import Price
+from orchestrator.nodes.rules.plan import NodePlanInput, plan_nodes
 from tests import simulated_server
 from tests.api.conftest import NoCluster, serving
 from tests.api.server_state import set_prices
+from tests.orchestrator import make
 from tests.orchestrator.database.values import full_step, new_job, submitted
 from tests.orchestrator.nodes.fleet import Fleet, fault
 
@@ -60,7 +62,8 @@ def metrics(tmp_path_factory: pytest.TempPathFactory, upgraded: Path) -> dict[st
         fleet.report(fault())
         del fleet.nodes["n0"]
         store.nodes.save(fleet.look(), None)  # a node that is sick and lost
-        store.nodes.save_usage({"n0": simulated_server.busy_gpu(new_job(1).id)}, server.control.lease.require(), 0)
+        store.nodes.save(plan_nodes(NodePlanInput(store.nodes.records(), [make.node("busy")]), 0), None)
+        store.nodes.save_usage({"busy": simulated_server.busy_gpu(new_job(1).id)}, server.control.lease.require(), 0)
         set_prices(server, Price(gpu_hour=3))
         text = server.http.get("/metrics").text
     for sample in (sample for family in text_string_to_metric_families(text) for sample in family.samples):
