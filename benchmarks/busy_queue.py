@@ -69,7 +69,7 @@ def full_cluster(nodes: int, waiting: int, quotas: bool = True) -> ClusterView:
 
     def add(state: JobState, project: str, given: JobSpec) -> Job:
         owner = project if quotas else DEFAULT_PROJECT
-        jobs.append(Job(f"job-{len(jobs):012}", "train", given, state, "Submitted", "", NOW - 9e4 + len(jobs), project=owner))
+        jobs.append(Job(f"job-{len(jobs):012}", "train", given, state, "Queued", "", NOW - 9e4 + len(jobs), project=owner))
         return jobs[-1]
 
     for number in range(nodes):

@@ -157,7 +157,7 @@ def fill(url: str, ended: int, running: int, pending: int) -> None:
         job = replace(jobs[ended + number], state=JobState.RUNNING, reason="Training", attempt=1, generation=0, step=1, started_at=now)
         jobs[ended + number] = job
         attempts.append(_attempt(job, number, AttemptState.ACTIVE))
-    events = [JobEvent(job.id, job.created_at + n, "Submitted", f"line {n} of its history") for job in jobs for n in range(10)]
+    events = [JobEvent(job.id, job.created_at + n, "Queued", f"line {n} of its history") for job in jobs for n in range(10)]
     labels = [{"job_id": job.id, "key": key, "value": text} for job in jobs for key, text in job.spec.labels.items()]
     with write_transaction(engine) as connection:
         connection.execute(insert(JOBS), [encode_row(JOBS, job) for job in jobs])
@@ -185,7 +185,7 @@ def _job(number: int, at: float) -> Job:
     digits = "abcdefghijklmnopqrstuvwxyz234567"
     name = "job-aaaaaaaa" + "".join(digits[number >> shift & 31] for shift in (15, 10, 5, 0))
     parsed = JobSpec.model_validate(spec(number))
-    return Job(name, parsed.name, parsed, JobState.PENDING, "Submitted", "waits for the scheduler", at)
+    return Job(name, parsed.name, parsed, JobState.PENDING, "Queued", "waits for the scheduler", at)
 
 
 def _attempt(job: Job, number: int, state: AttemptState) -> Attempt:

@@ -108,7 +108,7 @@ def run_rank_process(command: list[str], env: Mapping[str, str]) -> None:
         leave_note(
             _node_files(config).shm,
             config.position.rank,
-            EventReason.VARIABLE_IGNORED,
+            EventReason.MISCONFIGURED,
             _OTHER_ARGUMENTS,
             _OTHER_ARGUMENTS,
         )

@@ -159,7 +159,7 @@ def _watch_imports(
         # and once it has children.
         is_late = os.getpid() != pid or has_joined() or bool(list_children())
         if is_late:
-            reason = EventReason.VARIABLE_IGNORED
+            reason = EventReason.MISCONFIGURED
             effect = "the preloaded library ignores it"
         else:
             reason = EventReason.COLD_START

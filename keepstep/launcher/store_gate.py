@@ -96,7 +96,7 @@ class StoreProxy:
                 "so other users of the node could reach the ranks' rendezvous store and take the "
                 "place of a rank. Share the node only with people you trust"
             )
-            leave_note(shm, 0, EventReason.STORE_UNPROTECTED, "", text)
+            leave_note(shm, 0, EventReason.NOTICE, "", text)
         self.inner.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         # The store needs the same port number as the gate, so it gets its own loopback address.
         self.inner.bind((STORE_HOST, self.port))

@@ -193,7 +193,7 @@ def _warn(name: str, text: str) -> None:
         leave_note(
             Path(shm),
             int(os.environ.get("KEEPSTEP_RANK", 0)),
-            EventReason.UNTESTED_VERSION,
+            EventReason.MISCONFIGURED,
             name,
             text,
         )

@@ -27,18 +27,13 @@ NOTE_REASONS = frozenset(
         EventReason.FP32_NOT_FORCED,
         EventReason.LOOP_STARTS_OVER,
         EventReason.NO_MIXED_PRECISION,
-        EventReason.RANKS_NOT_JOINED,
-        EventReason.RECORD_INCOMPLETE,
-        EventReason.RESIZE_REFUSED,
-        EventReason.SETTINGS_CHANGED,
+        EventReason.STATE_NOT_SAVED,
+        EventReason.NOTICE,
+        EventReason.MISCONFIGURED,
         EventReason.SNAPSHOTS_DEGRADED,
         EventReason.STAGE_STARTED,
         EventReason.STATE_CHANGED,
-        EventReason.STATE_NOT_SAVED,
-        EventReason.STORE_UNPROTECTED,
         EventReason.STRANGER_CONNECTED,
-        EventReason.UNTESTED_VERSION,
-        EventReason.VARIABLE_IGNORED,
         EventReason.STARTED_OVER,
         EventReason.WORK_SKIPPED,
         EventReason.DIVERGED,
@@ -113,4 +108,4 @@ def _read_note(file: Path, allowed_reason: str | None) -> RankNote:
 
 
 def _describe_refusal(why: str) -> RankNote:
-    return 0, EventReason.RECORD_INCOMPLETE, f"a note of a rank was left out, because {why}"
+    return 0, EventReason.NOTICE, f"a note of a rank was left out, because {why}"

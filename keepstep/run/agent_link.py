@@ -65,7 +65,7 @@ class AgentLink:
         shm = self._config.shm
         position = self._config.position
         if self.status_page and shm:
-            warn = partial(self.warn, EventReason.RECORD_INCOMPLETE)
+            warn = partial(self.warn, EventReason.NOTICE)
             # The first and the last rank keep a history. In a pipeline, only the last has the loss.
             history = None
             if position.rank in (0, position.world_size - 1):

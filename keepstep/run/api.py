@@ -571,4 +571,4 @@ def warn_about_versions(config: RankConfig) -> None:
         _printed_version_warnings.add(text)
         print(f"keepstep: {text}", file=sys.stderr, flush=True)
         if config.shm:
-            leave_note(config.shm, 0, EventReason.UNTESTED_VERSION, text, text)
+            leave_note(config.shm, 0, EventReason.MISCONFIGURED, text, text)

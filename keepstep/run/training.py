@@ -176,9 +176,9 @@ class Training:
         indivisible = find_indivisible_part(self.parts)
         fixed = self._adapter.fixed_size()
         if indivisible:
-            self._warn(EventReason.RESIZE_REFUSED, "", KEEPS_SIZE.format(problem=indivisible))
+            self._warn(EventReason.MISCONFIGURED, "", KEEPS_SIZE.format(problem=indivisible))
         elif fixed:
-            self._warn(EventReason.RESIZE_REFUSED, "", FIXED_SHARDS.format(problem=fixed))
+            self._warn(EventReason.MISCONFIGURED, "", FIXED_SHARDS.format(problem=fixed))
         else:
             self.is_elastic = all(other.rank_local.elastic for other in self.stage.others)
 
@@ -234,7 +234,7 @@ class Training:
     def warn_about_changed_settings(self) -> None:
         changes = self.settings.finish()
         if changes:
-            self._warn(EventReason.SETTINGS_CHANGED, changes, changes)
+            self._warn(EventReason.NOTICE, changes, changes)
 
     def _replace_parts(self, new_parts: dict[str, Any]) -> None:
         replaced = {name: part for name, part in new_parts.items() if part is not self.parts[name]}

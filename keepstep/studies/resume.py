@@ -44,7 +44,7 @@ def _plan_killed_trial(study: Study, steps: int) -> Spec:
 def judge_kill(trial: Trial) -> tuple[str, str]:
     """Return the verdict on a killed trial, and why: "exact", "close", "differs" or "unknown"."""
     kill = trial.kill
-    if kill and trial.failure and trial.job["reason"] in (Reason.USER_ERROR, Reason.NO_PROGRESS):
+    if kill and trial.failure and trial.job["reason"] in (Reason.USER_ERROR, Reason.BUDGET_SPENT):
         return "differs", f"The script fails after a restart. {trial.failure}"
     if trial.failure:
         return "unknown", trial.failure

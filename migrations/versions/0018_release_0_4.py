@@ -21,6 +21,34 @@ REMOVED_FIELDS: list[tuple[str, str]] = [
     ("restart", "keep_gb"),
     ("trial", "fingerprints"),
 ]
+# Each new name, with the old ones that it replaces.
+MERGED_REASONS = {
+    "Queued": "Submitted Resumed",
+    "NeedsAction": "SecretsLocked NotRemoved",
+    "WaitingForQuota": "WaitingForTurn",
+    "Starting": "Placed Warming Launched",
+    "Stopping": "SuspendRequested CancelRequested Ending",
+    "Cancelled": "Stopped ParentEnded",
+    "WaitingForNodes": "TooFewNodes",
+    "NodeLost": "GroupLost ProcessesStuck",
+    "CannotStart": "StartTimeout NoRoomForCheckpoint StorageRefused",
+    "UserError": "ProtectionTooLow",
+    "BudgetSpent": "NoProgress",
+    "NoValidCheckpoint": "UnsuitedCheckpoint",
+    "Requested": "SpecChanged ResumeRequested Deleted DrillInjected ExecStarted PinChanged",
+    "Notice": "Restoring ComponentRestarted SavingResumed SettingsChanged PackageConflict "
+    "FinishedWithoutProgress StoreUnprotected RecordIncomplete",
+    "Misconfigured": "ResizeRefused VariableIgnored SecretNotMasked ScriptNotFound UntestedVersion CostUnknown GpuIdle",
+    "NodesChanged": "NodesChanging",
+    "StateUnusable": "CheckpointUnverified",
+    "CheckpointFailed": "RetentionFailed",
+    "StateNotSaved": "RanksNotJoined",
+}
+MERGED_CAUSES = {
+    "node_lost": "group_lost processes_stuck",
+    "cannot_start": "start_timeout no_room_for_checkpoint",
+    "storage_unavailable": "files_unseen outputs",
+}
 
 
 def upgrade() -> None:
@@ -42,9 +70,20 @@ def upgrade() -> None:
     op.drop_index("ix_jobs_references_recorded")
     op.execute("ALTER TABLE jobs DROP COLUMN references_recorded")
     _merge_stop_columns()
+    _merge_names()
     _simplify_accounts()
     _merge_status_columns()
     _label_periods()  # last, because it copies the labels that other steps add
+
+
+def _merge_names() -> None:
+    """Rename reasons and causes. Events that 0.4 no longer writes keep their names."""
+    op.execute("UPDATE jobs SET reason = 'Recovering' WHERE reason = 'GroupLost'")
+    columns = [(table, "reason", MERGED_REASONS) for table in ("jobs", "attempts", "events")]
+    for table, name, merged in (*columns, ("incidents", "cause", MERGED_CAUSES)):
+        rows = sa.table(table, sa.column(name))
+        for new, old in merged.items():
+            op.execute(sa.update(rows).where(rows.c[name].in_(old.split())).values({name: new}))
 
 
 def _move_lease_to_meta() -> None:

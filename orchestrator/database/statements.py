@@ -11,18 +11,15 @@ from dataclasses import replace
 from functools import cache
 from typing import Any
 
-from sqlalchemy import Connection, Table, and_, bindparam, delete, insert, or_, select, update
+from sqlalchemy import Connection, Table, and_, bindparam, insert, or_, update
 from sqlalchemy.dialects import postgresql, sqlite
 
-from keepstep.protocol.reasons import EventReason
 from orchestrator.database.rows import encode_row, escape_for_text_column
 from orchestrator.database.tables import CHECKPOINTS, EVENTS, JOBS, LABELS, REFERENCES, SECRETS
 from orchestrator.errors import VersionConflictError
 from orchestrator.jobs.model.entities import Job, JobEvent
 from orchestrator.jobs.model.references import DataReference
 from workers.contract.messages import CheckpointCheck
-
-KEPT_COMMIT_EVENTS = 1000  # of a job; no other event repeats while all is well
 
 
 def guarded_update(connection: Connection, job: Job, names: Sequence[str]) -> Job:
@@ -108,16 +105,6 @@ def insert_events(connection: Connection, job: Job, events: Sequence[JobEvent]) 
         [encode_row(EVENTS, event) for event in events],
         ("job_id", "source", "source_seq"),
     )
-    # Only this event keeps repeating in a healthy job, so only it needs a limit.
-    if any(event.reason == EventReason.CHECKPOINT_COMMITTED for event in events):
-        commits = select(EVENTS.c.id).filter_by(
-            job_id=job.id, reason=str(EventReason.CHECKPOINT_COMMITTED)
-        )
-        connection.execute(
-            delete(EVENTS).where(
-                EVENTS.c.id.in_(commits.order_by(EVENTS.c.id.desc()).offset(KEPT_COMMIT_EVENTS))
-            )
-        )
 
 
 def record_check(connection: Connection, job_id: str, check: CheckpointCheck) -> None:

@@ -277,7 +277,7 @@ class Job:
         assert (first["cause"], second["cause"]) == ("non_finite", "non_finite")
         assert 0 < first["resumed_step"] < int(re.findall(r"(?:since step|steps \d+ to) (\d+)", first["message"])[0])
         assert "NonFinite" in self.reasons()
-        assert self.messages("Restoring", "going back to the checkpoint")
+        assert self.messages("Notice", "going back to the checkpoint")
 
     def assert_cancel_ends_a_sleeper(self, file: str = "sleep") -> None:
         """Make a rank sleep, so that SIGTERM cannot end it, and cancel the job. The script sleeps when ``file`` appears."""
@@ -286,7 +286,7 @@ class Job:
         wait_for("a rank sleeps", lambda: not asleep.exists())
         self.server.post(f"/jobs/{self.id}/cancel", {"grace_s": 2}).raise_for_status()
         assert (self.wait()["state"], len(self.items("incidents"))) == ("CANCELLED", before)
-        assert self.messages("Ending", "sent SIGKILL")
+        assert self.messages("Stopping", "sent SIGKILL")
         self.assert_nothing_left()
 
     def actors(self, kind: str) -> list[int]:

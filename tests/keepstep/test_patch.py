@@ -69,7 +69,7 @@ def test_a_failed_wrapper_calls_the_original_once(optional: LibraryPatch, wrappe
     owner = SimpleNamespace(take=[1, 2, 3].pop)
     optional.wrap(owner, take=wrapper)
     assert (owner.take(), owner.take(), optional.is_on) == (3, 2, False)
-    assert "cannot double results, because its patch library.doubling failed" in note_texts(shm, "UntestedVersion")
+    assert "cannot double results, because its patch library.doubling failed" in note_texts(shm, "Misconfigured")
 
 
 def test_an_error_of_the_original_is_not_the_patchs_fault(optional: LibraryPatch) -> None:

@@ -116,7 +116,7 @@ def survive(release: Release, job: Job, fault: Callable[[Release], None], most_l
     repeated = count_repeated_steps(job) - repeated
     print(f"{fault.__name__}: {time.monotonic() - began:.0f} s, {repeated} steps repeated, incidents {lost}", flush=True)
     assert sum(steps for _, steps in lost) <= most_lost
-    assert most_lost or not {"node_lost", "group_lost"} & dict(lost).keys()  # parity alone may also lose no step
+    assert most_lost or "node_lost" not in dict(lost)  # parity alone may also lose no step
     assert repeated <= most_lost + 1  # a restart repeats a step to verify it
     assert restarts or job.get()["generation"] == generation
 

@@ -31,7 +31,7 @@ def spec(**changes: Any) -> JobSpec:
 
 
 def job(state: JobState = JobState.PENDING, id: str = "job-aaaaaaaaaaaa", **changes: Any) -> Job:
-    fields = {"reason": "Submitted", "message": "", "created_at": NOW - 100, **changes}
+    fields = {"reason": "Queued", "message": "", "created_at": NOW - 100, **changes}
     given = fields.pop("spec", None) or spec()
     return Job(id=id, name=given.name, spec=given, state=state, **fields)
 
@@ -42,7 +42,7 @@ def attempt(state: AttemptState = AttemptState.ACTIVE, number: int = 1, job_id: 
 
 
 def report(phase: GroupPhase = GroupPhase.RUNNING, version: int = 5, **changes: Any) -> GroupReport:
-    fields = {"reason": "GroupLost", "message": "so it is", "generation": 0, **changes}
+    fields = {"reason": "NodeLost", "message": "so it is", "generation": 0, **changes}
     return GroupReport("job-aaaaaaaaaaaa", fields.pop("attempt", 1), version, fields.pop("generation"), phase, **fields)
 
 

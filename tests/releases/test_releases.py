@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import importlib
 import json
 import shutil
 from collections.abc import Iterator
@@ -24,7 +25,15 @@ pytestmark = pytest.mark.parametrize("release", RELEASES, ids=lambda folder: fol
 CLOCK_FIELDS = {"suspended_seconds", "used"}  # of answers; they change while a job waits, as its restarts leave the window of a budget
 REMOVED_FIELDS = {"study", "ettr", "copy_holder", "copy_message", "verification_steps", "keep_gb"}  # the changelog names what replaces each
 REMOVED_FIELDS |= {"estimated_start_at", "cost_stop", "left_out", "kind", "members", "member_of", "sweep"}
+MIGRATION = importlib.import_module("migrations.versions.0018_release_0_4")
 ADVICE = ("largest_waste.message", ".next_step", ".protection_cost")  # each release words these itself
+
+
+def is_reworded(old: Any, new: Any, path: str) -> bool:
+    if path.endswith(".reason"):
+        return old in MIGRATION.MERGED_REASONS.get(new, "").split()
+    is_built_from_fields = path.endswith(ADVICE) or ("incidents" in path and path.endswith(".message"))
+    return is_built_from_fields and new != "<missing>"
 
 
 def lost(old: Any, new: Any, path: str = "") -> Iterator[str]:
@@ -38,7 +47,7 @@ def lost(old: Any, new: Any, path: str = "") -> Iterator[str]:
     elif isinstance(old, list) and isinstance(new, list) and len(old) == len(new):
         for index, pair in enumerate(zip(old, new, strict=True)):
             yield from lost(*pair, f"{path}[{index}]")
-    elif path.endswith(ADVICE) and new != "<missing>":
+    elif is_reworded(old, new, path):
         return
     elif new != (pytest.approx(old) if isinstance(old, float) else old):  # sums differ between versions of Python
         yield f"{path}: {old!r} is now {new!r}"

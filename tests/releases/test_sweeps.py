@@ -142,7 +142,7 @@ def test_the_best_member_stays_for_the_job_that_will_read_it(store: SqlStore) ->
 
 def test_a_job_that_waited_for_an_unfinished_sweep_does_not_start(store: SqlStore) -> None:
     job = find(store, "follows")
-    assert decide_chained_job(job, store.find_awaited_jobs([job]), 0.0).job.reason == "ParentEnded"
+    assert decide_chained_job(job, store.find_awaited_jobs([job]), 0.0).job.reason == "Cancelled"
 
 
 def test_the_page_of_each_job_opens(tmp_path: Path) -> None:

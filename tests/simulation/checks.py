@@ -15,6 +15,7 @@ from orchestrator.jobs.model.actions import JobUpdate
 from orchestrator.jobs.model.entities import Attempt, Job
 from orchestrator.jobs.model.states import ATTEMPT_TRANSITIONS, TRANSITIONS, AttemptState, JobState
 from orchestrator.jobs.model.stops import StopCause
+from orchestrator.jobs.rules.lifecycle.transitions import ABSENCE_MESSAGES
 from tests.simulation.clock import Crash, Dice
 from tests.simulation.storage import Storage
 from workers.contract.messages import Incident
@@ -92,7 +93,7 @@ class CheckedStore:
         if step.attempt is not None:
             known = self._attempts.setdefault(step.job.id, {})
             check_attempt(before, known, step.attempt)
-            lost = step.attempt.reason == Reason.GROUP_LOST and known[step.attempt.number].state is AttemptState.ACTIVE
+            lost = step.attempt.message in ABSENCE_MESSAGES.values() and known[step.attempt.number].state is AttemptState.ACTIVE
             if lost and (saved.id, step.attempt.number) in self._left_of(saved.id):
                 raise Violation(f"a group is lost when it is gone, not when it is silent: {saved.id}.{step.attempt.number}")
             known[step.attempt.number] = step.attempt
@@ -187,7 +188,7 @@ def check_verdict(job: Job, attempts: list[Attempt], user_error: bool) -> None:
     causes = {
         Reason.USER_ERROR: user_error,
         Reason.NON_FINITE: len(job.protection.rollbacks) >= 2,
-        Reason.NO_PROGRESS: (user_error and len(job.failures) >= 2) or (len(attempts) >= 2 and len(crashes) >= 4),
+        Reason.BUDGET_SPENT: (user_error and len(job.failures) >= 2) or (len(attempts) >= 2 and len(crashes) >= 4),
         Reason.RUN_TIMEOUT: job.spec.timeouts.run_hours is not None,
     }
     if not causes.get(Reason(job.reason), False):

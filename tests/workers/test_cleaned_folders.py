@@ -157,12 +157,12 @@ def test_a_status_does_not_grow_with_restarts(tmp_path: Path, monkeypatch: pytes
         agent = agents_of(group)[1]
         agent.context.notes.add(1, EventReason.SNAPSHOTS_DEGRADED, "0")
         for generation in range(1, 5):
-            agent.context.notes.add(1, EventReason.VARIABLE_IGNORED, str(generation))
+            agent.context.notes.add(1, EventReason.MISCONFIGURED, str(generation))
             os.kill(agent.ranks.pids()[1], signal.SIGKILL)
             await group.until(lambda new=generation: agent.ranks.generation == new, WAIT_S)
             await train(group, 3 + generation)
         assert [text for *_, text in agent.status().notes if text.isdigit()] == ["0", "4"]
-        assert messages(group, EventReason.SNAPSHOTS_DEGRADED) + messages(group, EventReason.VARIABLE_IGNORED) == list("01234")
+        assert messages(group, EventReason.SNAPSHOTS_DEGRADED) + messages(group, EventReason.MISCONFIGURED) == list("01234")
 
     run(tmp_path, monkeypatch, story)
 

@@ -162,4 +162,4 @@ def test_a_resize_gives_each_rank_one_replica(train: Train, tmp_path: Path, monk
 def test_state_that_differs_on_purpose_gives_no_alarm(train: Train, case: str) -> None:
     group = train(case)
     assert (list_alarms(group), group.history.incidents) == ([], ())
-    assert any(event.reason == EventReason.RESIZE_REFUSED for event in group.event_log.events) == (case == "subgroups")
+    assert any(event.reason == EventReason.MISCONFIGURED for event in group.event_log.events) == (case == "subgroups")

@@ -40,5 +40,5 @@ def test_the_job_fails_for_lack_of_memory_at_the_second_try(tmp_path: Path) -> N
         assert words in verdict.evidence
     once, stop = charge_failure(group(Training(NOW - 10)), NOW, verdict)
     assert stop is None
-    assert charge_failure(once, NOW + 1, verdict)[1][0] == Reason.NO_PROGRESS
+    assert charge_failure(once, NOW + 1, verdict)[1][0] == Reason.BUDGET_SPENT
     assert not gives_strike(new_incident(once, verdict, "node", NOW))

@@ -72,7 +72,7 @@ def run_job(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Any:
 @pytest.mark.exhaustive
 def test_a_plain_loop_is_refused_before_its_first_update(run_job: Any, tmp_path: Path) -> None:
     report = run_job(UNSEEDED_SGD, framework="pytorch", strategy="ddp", min_protection="own_checkpoints")
-    assert (report.reason, list(tmp_path.rglob("weights.pt"))) == ("ProtectionTooLow", [])
+    assert (report.reason, list(tmp_path.rglob("weights.pt"))) == ("UserError", [])
 
 
 @pytest.mark.exhaustive
@@ -84,7 +84,7 @@ def test_a_later_program_with_a_plain_loop_lowers_the_level(run_job: Any) -> Non
 
 def test_a_script_cannot_catch_the_refusal(run_job: Any) -> None:
     report = run_job("try:\n    fall_back()\nexcept Exception:\n    time.sleep(600)", min_protection="snapshots", max_user_errors=3)
-    assert (report.reason, report.generation) == ("ProtectionTooLow", 0)
+    assert (report.reason, report.generation) == ("UserError", 0)
     assert "is own_checkpoints. The trainer is too old. Upgrade it" in report.message
 
 

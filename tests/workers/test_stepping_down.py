@@ -86,4 +86,4 @@ def test_concurrent_trainers_all_start_over_and_say_so(run_job: Any, script: str
 
 def test_a_second_trainer_is_refused_if_the_job_demands_snapshots(run_job: Any) -> None:
     report, steps = run_job(TURNS + SMALL_TRAINER, BOTH, min_protection="snapshots")
-    assert (report.reason, list(steps)) == ("ProtectionTooLow", ["a0"])
+    assert (report.reason, list(steps)) == ("UserError", ["a0"])

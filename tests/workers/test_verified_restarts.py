@@ -178,7 +178,7 @@ def test_a_planned_move_loses_no_step_and_is_unverified(play: Play) -> None:
         await job.local.coordinator.assign(Assignment((NodePlace(1, "n1"),), draining=frozenset({0})), Secrets(), 1)
         await job.until(lambda: any(each.verification for each in job.group.resumes))
         assert [each.verification for each in job.group.resumes] == ["unverified"]
-        assert "Repeated 0 steps" in job.events(EventReason.RESTORING)
+        assert "Repeated 0 steps" in job.events(EventReason.NODES_CHANGED)
 
     play(story, script=SCRIPT + "    time.sleep(0.02)")
 

@@ -103,9 +103,9 @@ class NodeSetup:
         runtime = await run_in_thread(prepare_node, preparation, is_first)
         # Pass the warnings of the preparation on to the user.
         for text in preparation.changed_inputs.values():
-            context.notes.add(0, EventReason.SETTINGS_CHANGED, text)
+            context.notes.add(0, EventReason.NOTICE, text)
         if preparation.package_conflicts:
-            context.notes.add(0, EventReason.PACKAGE_CONFLICT, preparation.package_conflicts)
+            context.notes.add(0, EventReason.NOTICE, preparation.package_conflicts)
         return runtime
 
     def _record_failure(self, error: Exception) -> None:

@@ -210,7 +210,7 @@ class AgentPool:
             if is_restart:
                 label = self._places[index].label
                 text = f"node {label} has a new agent; its launcher is warming up"
-                self._record_event(AgentEvent(EventReason.COMPONENT_RESTARTED, text))
+                self._record_event(AgentEvent(EventReason.NOTICE, text))
             self.record_status(index, status)
         except NodeGone:
             await self._mark_node_lost(index)

@@ -47,9 +47,7 @@ def begin_term(initial: Group, saved: SavedGroup | None, now: float) -> SavedGro
     group = (saved.group if saved else initial).with_log(next_seq=term * TERM_NUMBERS)
     if saved:
         now = max(now, saved.at)
-        group = group.with_event(
-            now, EventReason.COMPONENT_RESTARTED, "a new coordinator took over"
-        )
+        group = group.with_event(now, EventReason.NOTICE, "a new coordinator took over")
     return SavedGroup(term, group, now)
 
 
@@ -188,7 +186,7 @@ class CoordinatorCore:
         # lacks the secrets that came with it. Such a repeat needs no event.
         if revision.number > self.group.spec.revision:
             self.group = self.group.with_event(
-                now, EventReason.SPEC_CHANGED, "the running attempt has received the change"
+                now, EventReason.NOTICE, "the running job has received the change"
             )
             self.version += 1
         self.revision = revision.number

@@ -21,7 +21,7 @@ from workers.policy.model.observation import (
 )
 from workers.policy.model.states import Ending, Launching
 
-ON_REQUEST = Ending(Outcome.STOPPED, Reason.STOPPED, "ended on request")
+ON_REQUEST = Ending(Outcome.STOPPED, Reason.CANCELLED, "ended on request")
 SUCCESS = Ending(Outcome.SUCCEEDED, Reason.COMPLETED, "all ranks exited with code 0")
 NO_TRAINER = (
     "The job has `framework: {0}`, but KeepStep saw no Trainer of {0} train, "
@@ -70,7 +70,7 @@ def _explain_unsaved_success(group: Group, ending: Ending) -> Ending:
         return ending
     # The group has given up a wait for its storage, so the last steps must run again.
     if group.end_request:
-        return replace(ending, outcome=Outcome.STOPPED, reason=Reason.STOPPED)
+        return replace(ending, outcome=Outcome.STOPPED, reason=Reason.CANCELLED)
     return replace(ending, outcome=Outcome.LOST, reason=Reason.STORAGE_UNAVAILABLE)
 
 
@@ -94,7 +94,7 @@ def _warn_of_missing_steps(group: Group, now: float) -> Group:
             "all ranks exited with code 0, but the job reported no step and wrote no checkpoint. "
             "Set `outputs` in the spec to check results"
         )
-        group = group.with_event(now, EventReason.FINISHED_WITHOUT_PROGRESS, text)
+        group = group.with_event(now, EventReason.NOTICE, text)
     return group
 
 
@@ -165,7 +165,7 @@ def end_idle_group(group: Group, now: float) -> Stop:
     assert group.end_request is not None
     save = group.end_request.save and group.may_hold_state
     result = "; its newest state is being saved" if save else ", so it ends at once"
-    group = group.with_event(now, EventReason.ENDING, f"the job was not training{result}")
+    group = group.with_event(now, Reason.STOPPING, f"the job was not training{result}")
     return Stop(group, replace(ON_REQUEST, save=save))
 
 
@@ -178,7 +178,7 @@ def end_after_grace(group: Group, ranks: tuple[RankReport, ...], now: float) -> 
     else:
         text = f"ranks still ran after the grace period of {request.grace_s:g} s; sent SIGKILL"
         text += _describe_crashed_rank(ranks)
-    group = group.with_event(now, EventReason.ENDING, text)
+    group = group.with_event(now, Reason.STOPPING, text)
     if request.save and group.may_hold_state:
         return Stop(group, ON_REQUEST)
     return Stop(_report_unsaved(group, ranks, now), replace(ON_REQUEST, save=False))
@@ -218,7 +218,7 @@ def _report_unsaved(group: Group, ranks: tuple[RankReport, ...], now: float) -> 
     kept = f"the newest checkpoint has step {step}" if step else "there is no checkpoint"
     names = ", ".join(str(rank.rank) for rank in unsaved[:8])
     text = f"rank{'' if len(unsaved) == 1 else 's'} {names} {how}: {where}; {kept}"
-    return group.with_event(now, EventReason.ENDING, text, first.rank)
+    return group.with_event(now, Reason.STOPPING, text, first.rank)
 
 
 def lose_attempt(group: Group, reason: Reason, message: str) -> Stop:

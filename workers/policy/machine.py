@@ -25,7 +25,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from keepstep.protocol.reasons import EventReason, Reason
+from keepstep.protocol.reasons import Reason
 from workers.contract.group_spec import grace_period
 from workers.contract.messages import Outcome, RankReport
 from workers.policy.bookkeeping import add_background_work, record_news
@@ -269,7 +269,7 @@ def _interrupt_ranks(
     request = group.end_request
     if request and any(rank.ended_at is None for rank in ranks):
         text = f"sent SIGTERM to all ranks; SIGKILL follows after {request.grace_s:.0f} s"
-        group = group.with_event(now, EventReason.ENDING, text).enter(Terminating(now))
+        group = group.with_event(now, Reason.STOPPING, text).enter(Terminating(now))
         terminate = TerminateRanks(group.generation.number)  # even without a grace period
         return GroupDecision(group, (terminate,), "GraceRunning", now + request.grace_s)
     if must_save_now(group, observation, now):  # a node is about to shut down

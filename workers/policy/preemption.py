@@ -54,7 +54,7 @@ def _refuse(group: Group, now: float, why: str) -> Group:
         f"{why}"
     )
     return group.with_membership(vacate_refusal=why).with_event(
-        now, EventReason.NODES_CHANGING, text
+        now, EventReason.NODES_CHANGED, text
     )
 
 
@@ -83,4 +83,4 @@ def end_undersized_group(group: Group, why: str) -> Stop:
         f"the job started on {len(group.spec.nodes)} of {group.spec.resources.nodes} nodes, "
         f"but {why}"
     )
-    return Stop(group, Ending(Outcome.STOPPED, Reason.TOO_FEW_NODES, text, save=False))
+    return Stop(group, Ending(Outcome.STOPPED, Reason.WAITING_FOR_NODES, text, save=False))

@@ -464,7 +464,7 @@ def suspend_job(use_cases: InjectedUseCases, ref: JobRefParam) -> schemas.Job:
     resume the job.
 
     Until that is done, the job
-    keeps its state, with the reason `SuspendRequested`. Then it is SUSPENDED, and `message` says
+    keeps its state, with the reason `Stopping`. Then it is SUSPENDED, and `message` says
     from which step it will continue. Idempotent. Returns 409 if the job has ended or is being
     cancelled.
     """

@@ -33,6 +33,7 @@ from orchestrator.use_cases import UseCases
 from workers.contract.messages import Incident, NodePlace, Origin, RankReport
 from workers.policy.diagnosis.incidents import describe_doubt
 from workers.policy.diagnosis.verdict import has_failed
+from workers.policy.model.causes import publish_cause
 
 FEWEST_TIMED_STEPS = 5
 
@@ -129,7 +130,7 @@ def serialize_plan(
     message = f"would start at once on {len(nodes)} node{'' if len(nodes) == 1 else 's'}"
     return schemas.Plan(
         fits=True,
-        reason=Reason.PLACED,
+        reason=Reason.STARTING,
         message=message,
         nodes=nodes,
         origin=_serialize_origin(origin),
@@ -193,6 +194,7 @@ def serialize_incident(
     return copy_fields(
         schemas.Incident,
         incident,
+        cause=publish_cause(incident.cause),
         warnings=[serialize_event(warning) for warning in incident_warnings],
         message=join_sentences(incident.message, doubt),
         stacks={str(rank): stack for rank, stack in incident.stacks.items()},

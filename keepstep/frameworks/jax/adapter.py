@@ -158,10 +158,10 @@ class JaxAdapter(PlainAdapter):
             warning = STALE_ARRAYS_WARNING.format(names=", ".join(stale_names), arguments=arguments)
             return EventReason.STATE_NOT_SAVED, warning
         if _trains_alone(parts):
-            return EventReason.RANKS_NOT_JOINED, NOT_JOINED
+            return EventReason.STATE_NOT_SAVED, NOT_JOINED
         difference = self._compare_copies(parts)
         if difference:
-            return EventReason.RANKS_NOT_JOINED, difference
+            return EventReason.STATE_NOT_SAVED, difference
         return None
 
     def _wait_for_arrays(self, parts: dict[str, Any]) -> None:

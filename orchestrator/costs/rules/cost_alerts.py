@@ -34,7 +34,7 @@ def list_cost_alerts(
             f"{' and no '.join(sorted(spending.missing))}"
         )
         yield (
-            EventReason.COST_UNKNOWN,
+            EventReason.MISCONFIGURED,
             f"{text}, so that time does not count. An operator must add the price to `prices`",
         )
     if new.warned and not old.warned:

@@ -32,7 +32,7 @@ LONGEST_STEP_S = 600.0  # a job reports its step time itself
 REUSE_S = 30.0
 IDLE_REUSE_S = 600.0
 COUNT_GPUS_S = 30.0  # between two counts of the idle GPUs
-_NOTICE_BY_REASON: dict[str, str] = {EventReason.COST_UNKNOWN: NoticeEvent.COST_WARNING}
+_NOTICE_BY_REASON: dict[str, str] = {EventReason.MISCONFIGURED: NoticeEvent.COST_WARNING}
 
 
 class _CachedSpending(NamedTuple):

@@ -12,7 +12,7 @@ from orchestrator.jobs.model.actions import JobUpdate
 from orchestrator.jobs.model.entities import Job
 from orchestrator.jobs.model.states import AttemptState
 from workers.contract.messages import FailureClass, Incident
-from workers.policy.model.causes import FailureCause
+from workers.policy.model.causes import PUBLIC_CAUSES, publish_cause
 
 # Upper bounds of the buckets, in seconds.
 RECOVERY_S = (0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 300.0, 1800.0)
@@ -57,7 +57,7 @@ class JobCounters:
             "keepstep_failures", "Failures of jobs.", ["cause", "class"], registry=self.registry
         )
         # Start each series at zero, or ``increase()`` would miss its first failure.
-        for cause in FailureCause:
+        for cause in PUBLIC_CAUSES:
             self._recovery.labels(cause)
             self._lost_steps.labels(cause)
             for failure_class in FailureClass:
@@ -71,11 +71,12 @@ class JobCounters:
         if job.started_at is not None and before.started_at is None:
             self._start.observe(job.started_at - job.created_at)
         for incident in update.incidents:
+            cause = publish_cause(incident.cause)
             if self._is_news(incident, "failure", incident.at):
-                self._failures.labels(incident.cause, incident.kind).inc()
+                self._failures.labels(cause, incident.kind).inc()
             if self._is_news(incident, "recovery", incident.recovered_at):
-                self._recovery.labels(incident.cause).observe(incident.recovery_seconds or 0.0)
-                self._lost_steps.labels(incident.cause).inc(max(0, incident.lost_steps or 0))
+                self._recovery.labels(cause).observe(incident.recovery_seconds or 0.0)
+                self._lost_steps.labels(cause).inc(max(0, incident.lost_steps or 0))
         if update.attempt and update.attempt.state is AttemptState.ENDED and job.state.final:
             self._counted.pop(job.id, None)
 

@@ -49,7 +49,7 @@ class StopRule(NamedTuple):
 
 STOP_RULES: dict[StopCause, StopRule] = {
     StopCause.CANCEL: StopRule(
-        Reason.CANCEL_REQUESTED, JobState.CANCELLED, Reason.CANCELLED, "cancelled on request"
+        Reason.STOPPING, JobState.CANCELLED, Reason.CANCELLED, "cancelled on request"
     ),
     StopCause.RUN_TIMEOUT: StopRule(
         Reason.RUN_TIMEOUT,
@@ -65,36 +65,36 @@ STOP_RULES: dict[StopCause, StopRule] = {
         "to train on, run `keepstep resume {job.id}`",
     ),
     StopCause.RESUME_DIFFERS: StopRule(
-        Reason.SUSPEND_REQUESTED,
+        Reason.STOPPING,
         JobState.SUSPENDED,
         Reason.SUSPENDED,
         "a repeated step had another result, and restart.verification is `pause`",
         "read its warning, and run `keepstep resume {job.id}` to train on",
     ),
     StopCause.SUSPEND: StopRule(
-        Reason.SUSPEND_REQUESTED, JobState.SUSPENDED, Reason.SUSPENDED, "suspended on request"
+        Reason.STOPPING, JobState.SUSPENDED, Reason.SUSPENDED, "suspended on request"
     ),
     StopCause.TAKEDOWN: StopRule(
         Reason.TAKEN_DOWN,
         JobState.PENDING,
-        Reason.RESUMED,
+        Reason.QUEUED,
         "`keepstep down`, a shutdown or an upgrade has stopped it",
     ),
     StopCause.OVERSTAY: StopRule(
-        Reason.SUSPEND_REQUESTED,
+        Reason.STOPPING,
         JobState.PENDING,
         Reason.PREEMPTED,
         "another job needs the room, and this one has been unable to save its state for hours",
     ),
     StopCause.JOB_COST_LIMIT: StopRule(
-        Reason.SUSPEND_REQUESTED,
+        Reason.STOPPING,
         JobState.SUSPENDED,
         Reason.COST_LIMIT_REACHED,
         "it has reached its max_cost of {stop.amount:,.10g}",
         "raise the limit with `keepstep job set {job.id} --max-cost AMOUNT`",
     ),
     StopCause.PROJECT_COST_LIMIT: StopRule(
-        Reason.SUSPEND_REQUESTED,
+        Reason.STOPPING,
         JobState.SUSPENDED,
         Reason.COST_LIMIT_REACHED,
         "project {job.project} has reached its monthly max_cost of {stop.amount:,.10g}",

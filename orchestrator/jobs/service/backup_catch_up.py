@@ -67,7 +67,7 @@ def update_from_storage(store: SqlStore, storage: str, fence: int) -> BackupReco
             if is_missing and should_run:
                 store.save_intent(
                     job.with_stop(Stop(StopCause.SUSPEND)),
-                    JobEvent(job.id, time.time(), Reason.SUSPEND_REQUESTED, NO_FOLDER),
+                    JobEvent(job.id, time.time(), Reason.STOPPING, NO_FOLDER),
                 )
             elif should_run and read_outcome(url, job.id) is None:
                 # It has not left a final outcome in its folder, so the next server runs it.

@@ -133,7 +133,7 @@ class CheckpointService(ScopedService):
                 JobEvent(
                     checkpoint.job_id,
                     now,
-                    str(EventReason.PIN_CHANGED),
+                    str(EventReason.REQUESTED),
                     f"the checkpoint of step {step} {text}",
                 ),
             )

@@ -106,7 +106,7 @@ class DeletionService(ScopedService):
             text = f"its folder cannot be removed: {error}; KeepStep tries again every 10 minutes"
             if job.deleting_at is None:  # only at the first try, not at each retry
                 self._jobs.add_event(
-                    job, JobEvent(job.id, self._clock.now(), str(Reason.NOT_REMOVED), text)
+                    job, JobEvent(job.id, self._clock.now(), str(Reason.NEEDS_ACTION), text)
                 )
             raise Unavailable(f"job {job.id} is not deleted yet: {text}") from error
 
@@ -118,7 +118,7 @@ class DeletionService(ScopedService):
                 AuditRecord(
                     self._clock.now(),
                     SERVER.user,
-                    str(EventReason.DELETED),
+                    str(EventReason.REQUESTED),
                     job.id,
                     job.project,
                     detail=why,
@@ -128,7 +128,7 @@ class DeletionService(ScopedService):
             JobEvent(
                 job.id,
                 self._clock.now(),
-                str(EventReason.DELETED),
+                str(EventReason.REQUESTED),
                 f"{why}; its checkpoints, logs and history are gone",
             )
         )

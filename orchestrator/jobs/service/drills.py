@@ -77,7 +77,7 @@ class DrillService(ScopedService):
             JobEvent(
                 job.id,
                 self._clock.now(),
-                str(EventReason.DRILL_INJECTED),
+                str(EventReason.REQUESTED),
                 description,
                 source,
                 attempt=job.attempt,

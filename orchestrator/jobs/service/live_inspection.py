@@ -106,7 +106,7 @@ class LiveJobService(ScopedService):
             JobEvent(
                 job.id,
                 self._clock.now(),
-                str(EventReason.EXEC_STARTED),
+                str(EventReason.REQUESTED),
                 text,
                 attempt=job.attempt,
                 rank=rank,

@@ -17,7 +17,7 @@ from dataclasses import replace
 from typing import Any
 
 from keepstep.common.formatting.units import format_money
-from keepstep.protocol.reasons import EventReason, Reason
+from keepstep.protocol.reasons import EventReason
 from orchestrator.accounts.model.permissions import Permission
 from orchestrator.accounts.principal import SERVER, ScopedService
 from orchestrator.clock import WallClock
@@ -121,7 +121,7 @@ class JobService(ScopedService):
             shortened = replace(job, stop=replace(job.stop, grace_s=grace_s))
             return shortened, f"{who} shortened the grace period to {grace_s:g} s"
 
-        return self._save_intent(ref, JobVerb.CANCEL, Reason.CANCEL_REQUESTED, mark_cancelled)
+        return self._save_intent(ref, JobVerb.CANCEL, EventReason.REQUESTED, mark_cancelled)
 
     def cancel_labeled(
         self, labels: dict[str, str], project: str, grace_s: float | None, force: bool
@@ -133,7 +133,7 @@ class JobService(ScopedService):
         """
         project = self.find_labeled_project(labels, project)
         text = f"{self.principal.who} cancelled all jobs with {format_labels(labels)}"
-        event = JobEvent("", self._clock.now(), str(Reason.CANCEL_REQUESTED), text)
+        event = JobEvent("", self._clock.now(), str(EventReason.REQUESTED), text)
         stop = FORCED_CANCEL if force else Stop(StopCause.CANCEL, grace_s)
         job_ids = self._store.cancel_labeled(labels, project, stop, event)
         self.principal.audit(detail=f"cancelled {len(job_ids)} jobs")
@@ -174,7 +174,7 @@ class JobService(ScopedService):
             job = job.with_stop(Stop(StopCause.SUSPEND))
             return job, f"{self.principal.who} suspended the job"
 
-        return self._save_intent(ref, JobVerb.SUSPEND, Reason.SUSPEND_REQUESTED, mark_suspended)
+        return self._save_intent(ref, JobVerb.SUSPEND, EventReason.REQUESTED, mark_suspended)
 
     def resume(self, ref: str) -> Job:
         """Put a job back into the queue that is suspended, or pauses after a lost attempt.
@@ -195,7 +195,7 @@ class JobService(ScopedService):
             job = replace(job, suspended_by=None)
             return job, f"{self.principal.who} resumed the job"
 
-        return self._save_intent(ref, JobVerb.RESUME, EventReason.RESUME_REQUESTED, mark_resumed)
+        return self._save_intent(ref, JobVerb.RESUME, EventReason.REQUESTED, mark_resumed)
 
     def respect_suspension(self, job: Job, verb: JobVerb) -> None:
         """Raise ForbiddenError if an operator suspended the job, and the principal is not one."""
@@ -245,7 +245,7 @@ class JobService(ScopedService):
 
         try:
             return self._save_intent(
-                target.id, JobVerb.SUSPEND, EventReason.SPEC_CHANGED, apply_changes, new_secrets
+                target.id, JobVerb.SUSPEND, EventReason.REQUESTED, apply_changes, new_secrets
             )
         except Locked as error:
             raise RefusedError(
@@ -274,7 +274,7 @@ class JobService(ScopedService):
         self,
         ref: str,
         verb: JobVerb,
-        reason: Reason | EventReason,
+        reason: EventReason,
         intent: JobIntent,
         secrets: Mapping[str, str] | None = None,
     ) -> Job:
@@ -293,7 +293,7 @@ class JobService(ScopedService):
                 job.id, self._clock.now(), str(reason), text, attempt=job.attempt or None
             )
             warnings = [
-                replace(event, reason=str(EventReason.SECRET_NOT_MASKED), message=warning)
+                replace(event, reason=str(EventReason.MISCONFIGURED), message=warning)
                 for warning in masking_warnings(secrets or {})
             ]
             sealed = self._secrets.merge(job, job.spec.secrets, secrets) if secrets else None

@@ -93,7 +93,7 @@ class SubmissionService(ScopedService):
         # The stored spec keeps only the names of its secrets.
         spec, secret_values = split_secret_values(spec)
         job = new_job(self._new_id(), spec, now, origin=origin, chosen=chosen)
-        event = JobEvent(job.id, now, str(Reason.SUBMITTED), self._describe_submission(job))
+        event = JobEvent(job.id, now, str(Reason.QUEUED), self._describe_submission(job))
         sealed = self._secrets.seal(secret_values)
         return self._save_new_job(job, event, idempotency_key, body_hash, sealed, secret_values)
 
@@ -189,7 +189,7 @@ class SubmissionService(ScopedService):
             message += self._validator.origins.explain_skipped(parent)
         if changes:
             message += f"; changed: {', '.join(sorted(changes))[:300]}"
-        event = JobEvent(job.id, now, str(Reason.SUBMITTED), message)
+        event = JobEvent(job.id, now, str(Reason.QUEUED), message)
         return self._save_new_job(job, event, idempotency_key, request_hash, sealed, new_secrets)
 
     def _admit_retry(self, spec: JobSpec, parent: Job) -> JobSpec:
@@ -291,13 +291,9 @@ class SubmissionService(ScopedService):
     ) -> Job:
         """Add events for a missing script and for secrets too short to mask. Return the job."""
         for warning in script_warnings:
-            self._jobs.add_event(
-                job, JobEvent(job.id, at, str(EventReason.SCRIPT_NOT_FOUND), warning)
-            )
+            self._jobs.add_event(job, JobEvent(job.id, at, str(EventReason.MISCONFIGURED), warning))
         for warning in masking_warnings(secret_values):
-            self._jobs.add_event(
-                job, JobEvent(job.id, at, str(EventReason.SECRET_NOT_MASKED), warning)
-            )
+            self._jobs.add_event(job, JobEvent(job.id, at, str(EventReason.MISCONFIGURED), warning))
             # ``add_event`` increments the job's version, so read the job again.
             job = self._jobs.job(job.id)
         return job
@@ -332,7 +328,7 @@ def new_job(job_id: str, spec: JobSpec, now: float, **facts: Any) -> Job:
         spec.name,
         spec,
         JobState.PENDING,
-        str(Reason.SUBMITTED),
+        str(Reason.QUEUED),
         "waiting for the scheduler",
         now,
         awaits=tuple(dict.fromkeys(condition.job for condition in spec.after)),

@@ -147,7 +147,7 @@ def warn_of_idle_gpus(attempt: Attempt, idle: IdleGpus, now: float) -> JobEvent:
     return JobEvent(
         attempt.job_id,
         now,
-        str(EventReason.GPU_IDLE),
+        str(EventReason.MISCONFIGURED),
         text.removesuffix("."),
         attempt=attempt.number,
     )

@@ -23,7 +23,7 @@ from workers.contract.health import Condition, HealthAction
 from workers.contract.messages import FailureClass, Incident
 from workers.policy.diagnosis.verdict import KILLS
 
-LAUNCH_CAUSES = frozenset({"cannot_start", "start_timeout"})
+LAUNCH_CAUSES = frozenset({"cannot_start"})
 LOSS_CAUSES = frozenset({"agent_lost", "node_lost"})  # every job on the node reports the same one
 STORAGE_CAUSES = LAUNCH_CAUSES | {"hang"}  # a missing mount explains these
 STRIKE_CAUSES = LAUNCH_CAUSES | LOSS_CAUSES | {"signal", "hang", "hardware", "replicas_differ"}

@@ -65,7 +65,7 @@ TEXTS: dict[str, str] = {
 ADVICE = {
     NoticeEvent.RESUME_DIFFERS: "Check what the script saves",
     NoticeEvent.SAVING_OVERDUE: (
-        "KeepStep keeps trying. You must act unless the event SavingResumed has followed"
+        "KeepStep keeps trying. You must act unless its events say that it saves again"
     ),
     NoticeEvent.DIVERGED: (
         "You need not act if KeepStep has rolled back and the loss is normal again. "
@@ -176,7 +176,7 @@ def _list_end(update: JobUpdate) -> Iterator[_JobNews]:
         text = f"{subject} failed with the reason {job.reason}. See `keepstep get {job.id}`."
         yield _JobNews(at, NoticeEvent.JOB_FAILED, text)
     elif job.reason == NoticeEvent.NEEDS_ACTION:
-        text = f"{subject} is suspended until you act. See `keepstep get {job.id}`."
+        text = f"{subject} waits until you act. See `keepstep get {job.id}`."
         yield _JobNews(at, NoticeEvent.NEEDS_ACTION, text)
     elif job.state is JobState.SUCCEEDED:
         text = f"{subject} succeeded. See `keepstep get {job.id}`."

@@ -27,7 +27,7 @@ def explain_parallel_limits(jobs: Iterable[Job]) -> dict[str, WaitExplanation]:
         label = f"{limit.label}={job.spec.labels[limit.label]}"
         if job.state is JobState.PENDING and turns[job.project, label] >= limit.jobs:
             text = f"waits for its turn, because jobs with {label} run {limit.jobs} at a time"
-            waiting[job.id] = WaitExplanation(Reason.WAITING_FOR_TURN, text)
+            waiting[job.id] = WaitExplanation(Reason.WAITING_FOR_QUOTA, text)
         else:
             turns[job.project, label] += 1
     return waiting

@@ -64,7 +64,7 @@ def decide_queue(cluster: ClusterView, waiting: Sequence[Job], now: float) -> Qu
         if job.id in without_turn:
             answers[job.id] = without_turn[job.id]
         elif problem := cluster.secret_problems.get(job.id):
-            answers[job.id] = WaitExplanation(Reason.SECRETS_LOCKED, problem)
+            answers[job.id] = WaitExplanation(Reason.NEEDS_ACTION, problem)
         else:
             queue.append(job)
     # Ray does not answer, so nothing can be scheduled. A job that has a reason from the scheduler

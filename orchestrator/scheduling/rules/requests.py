@@ -187,9 +187,8 @@ def build_running_job(
     ]
     # A stuck attempt may take long to end, so no other job should wait for its nodes.
     lacks_storage = job.reason == Reason.STORAGE_UNAVAILABLE
-    is_stuck = (
-        lacks_storage or job.unreachable_since is not None or job.reason == Reason.NOT_REMOVED
-    )
+    cannot_end = job.reason in (Reason.UNREACHABLE, Reason.NEEDS_ACTION)
+    is_stuck = lacks_storage or cannot_end or job.unreachable_since is not None
     trains = (
         job.state is JobState.RUNNING
         and job.stop is None

@@ -20,8 +20,7 @@ MAX_QUOTE_CHARS = 240
 REMEDY_BY_WAIT: dict[str, str] = {
     Reason.WAITING_FOR_NODES: "Add or return suitable nodes, or cancel it",
     Reason.STORAGE_UNAVAILABLE: "Repair the storage, and it continues by itself",
-    Reason.SECRETS_LOCKED: "",
-    Reason.NOT_REMOVED: "",
+    Reason.NEEDS_ACTION: "",
 }
 
 

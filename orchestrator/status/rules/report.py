@@ -22,6 +22,7 @@ from orchestrator.nodes.rules.advice import NodeAdvice
 from orchestrator.status.rules.job_needs import JobNeed, find_job_need, quote
 from orchestrator.status.rules.outages import JobOutage, describe_outages, list_outages
 from workers.contract.messages import Incident
+from workers.policy.model.causes import publish_cause
 
 MAX_ITEMS = 8  # in each list
 MAX_ALIKE = 3  # items of one kind, or jobs in one item
@@ -163,7 +164,7 @@ def _report_outages(outages: Sequence[JobOutage], world: StatusInput, now: float
     label = "Drill" if last.cause.drill else "Failure"
     message = f"{label}: {quote(last.cause.evidence)}."
     link = link_to(None, last.job.id)
-    item = StatusItem(last.cause.cause, last.at, last.job.name, message, link)
+    item = StatusItem(publish_cause(last.cause.cause), last.at, last.job.name, message, link)
     return _add_jobs(item, outages, world, now)
 
 

@@ -46,7 +46,7 @@ def test_submit_show_cancel_wait(server: Running, tmp_path: Path) -> None:
     server.control.reconciler.once()
     ended = keepstep("wait", job_id)
     assert (ended.returncode, "CANCELLED" in ended.stdout) == (3, True)
-    assert "Submitted" in keepstep("events", job_id).stdout
+    assert "Queued" in keepstep("events", job_id).stdout
     assert keepstep("job", "delete", job_id).stdout == f"deleted {job_id}\n"
     assert server.http.get(f"/api/v1/jobs/{job_id}").status_code == 404
 
@@ -133,7 +133,7 @@ def test_suspend_resume(server: Running) -> None:
     assert (waited.returncode, "is suspended; still waiting" in waited.stderr, "is still SUSPENDED" in waited.stderr) == (4, True, True)
     assert json.loads(keepstep("resume", "--json", job_id).stdout)["state"] == "SUSPENDED"
     server.control.reconciler.once()
-    assert server.http.get(f"/api/v1/jobs/{job_id}").json()["reason"] == "Resumed"
+    assert server.http.get(f"/api/v1/jobs/{job_id}").json()["reason"] == "Queued"
     server.http.post(f"/api/v1/jobs/{job_id}/cancel")
     refused = keepstep("suspend", job_id)
     assert (refused.returncode, "it is being cancelled, and you cannot undo that" in refused.stderr) == (2, True)

@@ -44,7 +44,7 @@ def test_a_job_from_its_submit_to_its_end(server: Running, tmp_path: Path, monke
         server.control.reconciler.once()
         assert client.wait("a", on_change=lambda job: states.append(job["state"]))["state"] == "CANCELLED"
         assert states == ["CANCELLED"]
-        assert client.events("a")[0]["reason"] == "Submitted"
+        assert client.events("a")[0]["reason"] == "Queued"
         assert [event.kind for event in client.follow_events("a")][-1] == "end"
         assert (client.attempts("a"), client.ranks("a"), client.incidents("a"), client.checkpoints("a")) == ([], [], [], [])
         again = client.retry("a", changes={"env.RATE": "0.2"}, command=["true"], working_dir="code")

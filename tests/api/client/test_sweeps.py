@@ -109,7 +109,7 @@ def test_only_max_parallel_jobs_start(server: Running) -> None:
     for _ in range(3):
         server.control.reconciler.once()
     assert list_field("attempt") == [1, 1, 0, 0]
-    assert list_field("reason")[2:] == ["WaitingForTurn"] * 2
+    assert list_field("reason")[2:] == ["WaitingForQuota"] * 2
 
 
 def test_the_oldest_waiting_job_takes_a_free_turn(server: Running) -> None:

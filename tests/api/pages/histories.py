@@ -49,7 +49,7 @@ def trained(server: Running, attempts: int = 2, ranks: int = 32, text: str = "gp
     progress = ProgressTotals(steps, attempts * LENGTH_S)
     job = make.job(JobState.RUNNING, new_job_id(), spec=spec, created_at=start, started_at=start, attempt=attempts, reason="Training")
     job = replace(job, **{"step": steps, "best_step": steps, "metrics": {"loss": 2.281}, "pace": JobPace(progress, progress), **changes})
-    store.add_job(job, JobEvent(job.id, start, "Submitted", text), None, "")
+    store.add_job(job, JobEvent(job.id, start, "Queued", text), None, "")
     for number in range(1, attempts + 1):
         reports = tuple(rank(each, text, step=steps) for each in range(ranks if number == attempts else 2))
         job = store.save_update(_attempt(job, number, reports, text), server.control.lease.require())
@@ -74,7 +74,7 @@ def _attempt(job: Job, number: int, ranks: tuple[RankReport, ...], text: str) ->
     periods = extend_periods([LedgerPeriod(0, start, (HardwareShare(GPUS, 0),))], start + LENGTH_S, STEPS)
     booked = tuple(replace(period, buckets=scale_buckets(SHARES, period.seconds)) for period in periods)
     return JobUpdate(
-        job, attempt, (JobEvent(job.id, start, "Placed", f"attempt {number} on {text}"),), (failure,), (saved,), periods=booked
+        job, attempt, (JobEvent(job.id, start, "Starting", f"attempt {number} on {text}"),), (failure,), (saved,), periods=booked
     )
 
 

@@ -18,7 +18,7 @@ from tests.orchestrator.database.values import incident
 from workers.contract.messages import FailureClass, FollowUp
 from workers.contract.protection import Rollback
 
-RARE = {7: "Diverged", 49: "CheckpointFailed", 50: "SavingOverdue", 51: "SavingResumed"} | dict.fromkeys(range(100, 130), "Slowdown")
+RARE = {7: "Diverged", 49: "CheckpointFailed", 50: "SavingOverdue", 51: "Notice"} | dict.fromkeys(range(100, 130), "Slowdown")
 
 
 @pytest.mark.exhaustive
@@ -28,7 +28,7 @@ def test_a_bad_month_reads_in_a_minute(server: Running) -> None:
     events, incidents = [], []
     for n in range(400):
         at = control.clock.now() - (400 - n) * 6000
-        reasons = filter(None, ["Failure", "Recovered", RARE.get(n), *["CheckpointCommitted"] * 50])
+        reasons = filter(None, ["Failure", "Recovered", RARE.get(n), *["Notice"] * 50])
         events += [JobEvent(job.id, at + later, reason, f"number {n}") for later, reason in enumerate(reasons)]
         figures = {"lost_steps": 1, "recovery_seconds": 3.0, "recovered_at": at + 3, "at_least": n == 4}
         incidents.append(incident(job, n, at=at, cause="signal" if n % 4 else "node_lost", action=FollowUp.RESTART, **figures))
@@ -36,7 +36,7 @@ def test_a_bad_month_reads_in_a_minute(server: Running) -> None:
     events.append(JobEvent(job.id, at, "ResumeDiffers", "`model` differs. Check it", attempt=2, generation=400))
     events.append(JobEvent(job.id, at - 1, "ReplicasDiffer", "", attempt=1, generation=9))
     repair = Rollback("replicas_differ", 1, 9, good_step=50, bad_step=60, is_done=True)
-    events += [JobEvent(job.id, at - 2, "GroupLost", text, attempt=n) for n in (1, 2, 3) for text in ("lost", "waiting")]
+    events += [JobEvent(job.id, at - 2, "NodeLost", text, attempt=n) for n in (1, 2, 3) for text in ("lost", "waiting")]
     job = replace(job, best_step=1000, checkpoint_step=1000, protection=replace(job.protection, rollbacks=(repair,)))
     control.store.save_update(JobUpdate(job, None, tuple(events), incidents=tuple(incidents)), fence)
 

@@ -58,7 +58,7 @@ def test_a_job_that_no_node_can_run_says_so_and_starts_when_one_joins(server: Ru
     server.control.reconciler.once()
     assert Client().get(submitted.stdout.strip())["message"] == "starting attempt 1 on node2"
     assert keepstep("node", "cordon", "node2", "-r", "new fan").returncode == 0
-    assert server.submit(resources=resources)["reason"] == "Submitted"  # a cordon is temporary
+    assert server.submit(resources=resources)["reason"] == "Queued"  # a cordon is temporary
 
 
 def test_the_smallest_job_gets_the_same_defaults_everywhere(server: Running, cluster: SimCluster, visitor: Visitor, tmp_path: Path) -> None:

@@ -160,7 +160,7 @@ def test_hostile_text_stays_text(server: Running, visitor: Visitor, cluster: Sim
         ("FAILED", "UserError", 4000, "100% · step 4,000 of 2,000 One; two."),
         ("SUCCEEDED", "Completed", 2000, "Step 2,000"),
         ("CANCELLED", "Cancelled", None, ""),
-        ("CANCELLED", "ParentEnded", None, "One; two."),
+        ("CANCELLED", "Cancelled", None, "One; two."),
     ],
 )
 def test_what_a_row_says(server: Running, state: str, reason: str, step: int | None, shown: str) -> None:

@@ -48,7 +48,7 @@ def moved_job(server: Running) -> None:
     meter = AttemptMeter(periods[-1:])
     attempt = make.attempt(job_id=JOB, created_at=start, meter=meter)
     fault = replace(incident(start + 416, job_id=JOB, action=FollowUp.REPLACE), recovered_at=start + 425)
-    server.control.store.add_job(job, JobEvent(JOB, start, "Submitted", ""), None, "")
+    server.control.store.add_job(job, JobEvent(JOB, start, "Queued", ""), None, "")
     server.control.store.save_update(JobUpdate(job, attempt, incidents=(fault,), periods=periods), server.control.lease.require())
 
 

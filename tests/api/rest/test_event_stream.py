@@ -28,7 +28,7 @@ def test_events_come_as_they_are_recorded_and_the_end_last(server: Running) -> N
     job = server.submit(name="followed")["id"]
     stream = follow(server, "followed")
     first = next(stream)
-    assert (first.kind, first.data["reason"]) == ("event", "Submitted")
+    assert (first.kind, first.data["reason"]) == ("event", "Queued")
     server.http.post(f"/api/v1/jobs/{job}/cancel")
     server.control.reconciler.once()
     rest = list(stream)
@@ -75,5 +75,5 @@ def test_the_command_follows_to_the_end(server: Running) -> None:
         server.control.reconciler.once()
         rest, stderr = follower.communicate(timeout=60)
     assert follower.returncode == 0, stderr
-    assert "Submitted: submitted as" in first
+    assert "Queued: submitted as" in first
     assert "Cancelled: " in rest.splitlines()[-1]

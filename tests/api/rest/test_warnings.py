@@ -31,7 +31,7 @@ def succeeded(server: Running, *events: tuple[str, str, int]) -> Job:
 
 @pytest.mark.slow
 def test_a_warning_stays_after_the_job_has_succeeded(server: Running) -> None:
-    later = [("CheckpointCommitted", f"step {step}", 2) for step in range(9)]
+    later = [("Notice", f"step {step}", 2) for step in range(9)]
     job, other = succeeded(server, ("StateNotSaved", TEXT, 0), ("StateNotSaved", TEXT, 2), *later).id, succeeded(server, *later).id
     listed = {each["id"]: [warning["message"] for warning in each["warnings"]] for each in Client().list()}
     assert listed == {job: [TEXT], other: []}

@@ -30,7 +30,7 @@ def list_uids(server: Running) -> dict[str, int | None]:
 def store_job(server: Running, **fields: str) -> Job:
     """Store a job without a look at its project's user."""
     job = replace(server.control.services.jobs.job(server.submit()["id"]), id=new_job_id(), **fields)
-    return server.control.store.add_job(job, JobEvent(job.id, 0.0, "Submitted", ""), None, job.id)[0]
+    return server.control.store.add_job(job, JobEvent(job.id, 0.0, "Queued", ""), None, job.id)[0]
 
 
 def choose_user(server: Running, job: Job) -> UnixUser | None:

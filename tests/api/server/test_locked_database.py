@@ -58,7 +58,7 @@ def submit(server: Running, name: str) -> httpx.Response:
 def until_seen(server: Running, name: str) -> None:
     """The reconciler has saved its first decision about the job."""
     deadline = time.monotonic() + 20
-    while server.http.get(f"/api/v1/jobs/{name}").json()["reason"] == "Submitted":
+    while server.http.get(f"/api/v1/jobs/{name}").json()["reason"] == "Queued":
         assert time.monotonic() < deadline, f"the control loop never looked at {name}"
         time.sleep(0.02)
 

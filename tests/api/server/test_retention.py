@@ -142,7 +142,7 @@ def test_a_failed_folder_removal_is_reported_and_retried(yard: Yard, monkeypatch
         yard.look(None)
     assert yard.ids() == {job_id}
     events = yard.server.http.get(f"/api/v1/jobs/{job_id}/events").json()["items"]
-    messages = [event["message"] for event in events if event["reason"] == "NotRemoved"]
+    messages = [event["message"] for event in events if event["reason"] == "NeedsAction"]
     assert len(messages) == 1
     assert str(yard.folder(job_id)) in messages[0]
     yard.look(None)

@@ -123,7 +123,7 @@ def test_jobs_continue_when_the_cluster_opens_loses_its_head_and_is_taken_down(h
     *_, before, after = wait_for_start(hosts, second, 3)
     assert before[-1] == after[0]
     for job in (first, second):
-        assert "NotRemoved" not in [event["reason"] for event in get(f"/jobs/{job}/events?limit=200")["items"]]
+        assert "Unreachable" not in [event["reason"] for event in get(f"/jobs/{job}/events?limit=200")["items"]]
     for node in (get("/nodes/host-1"), get("/nodes/host-2")):
         assert node["cordons"] == []
         assert NodeReason.STRIKE not in [event["reason"] for event in node["history"]]

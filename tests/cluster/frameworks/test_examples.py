@@ -21,4 +21,4 @@ def test_no_alarm(server: Server, name: str) -> None:
         spec |= {"command": [*spec["command"], "--steps", str(STEPS)], "success": {"steps": STEPS}}
     job = server.submit({str(file.relative_to(folder)): file.read_text() for file in folder.rglob("*.py")}, **spec)
     assert (job.wait(600)["state"], job.items("incidents")) == ("SUCCEEDED", [])
-    assert not {*RECURRING, "NodesChanging", "NodesChanged"} & set(job.reasons())
+    assert not {*RECURRING, "NodesChanged"} & set(job.reasons())

@@ -90,7 +90,7 @@ def test_shards_survive_a_lost_node_and_a_change_of_size(tmp_path: Path) -> None
         incident = job.recovered(1, 120)
         assert (incident["action"], incident["restored_from"]) == ("resize", "peer")
         order(server, "uncordon", name)
-        assert wait_event(job, "Restoring").endswith("from other nodes' memory. Repeated 0 steps.")
+        assert wait_event(job, "NodesChanged", "Resumed").endswith("from other nodes' memory. Repeated 0 steps.")
         assert (len(job.items("ranks")), len(job.items("incidents"))) == (3, 1)
 
 

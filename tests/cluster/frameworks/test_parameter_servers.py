@@ -63,14 +63,14 @@ def test_each_loss_restores_the_state(server: Server) -> None:
     assert survive(job, "kill", 1) == ("signal", "restart_in_place", 1, "memory")
     assert survive(job, "stop", 2) == ("hang", "restart_in_place", 2, "memory")
     assert survive(job, "kill", 3) == ("signal", "restart_in_place", 3, "memory")
-    assert survive(job, "agent", 2) == ("agent_lost", "restart_in_place", None, "memory")
+    assert survive(job, "agent", 2) == ("node_lost", "restart_in_place", None, "memory")
     lost = node_of(job, 0)["id"]
     kill(raylet_of(job.pid(0)))
     assert_replaced(job, 5, lost)
 
     job.let_finish()
     assert_learned(job, repeated=3)
-    assert "CheckpointCommitted" in job.reasons()
+    assert job.items("checkpoints")
     print(*((i["message"], i["lost_steps"], i["recovery_seconds"]) for i in job.items("incidents")), sep="\n")
 
 
@@ -83,7 +83,7 @@ def test_it_survives_its_chief_a_frozen_ps_and_a_suspension(server: Server) -> N
 
     server.post(f"/jobs/{job.id}/suspend").raise_for_status()
     assert job.wait_state("SUSPENDED")["checkpoint_step"] == job.steps(0)[-1]
-    assert not job.messages("Ending", "sent SIGKILL")
+    assert not job.messages("Stopping", "sent SIGKILL")
     job.let_finish()
     server.post(f"/jobs/{job.id}/resume").raise_for_status()
     assert_learned(job, repeated=0)

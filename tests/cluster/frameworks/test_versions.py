@@ -67,5 +67,5 @@ def test_a_killed_job_resumes_exactly(server: Server, program: str, age: str) ->
     (incident,) = killed.items("incidents")
     assert killed.steps(0) == [*range(1, KILL_AT + 1), *range(incident["resumed_step"] + 1, STEPS + 1)]
     assert weights(killed) == weights(undisturbed)
-    assert killed.messages("StateNotSaved") + killed.messages("UntestedVersion") == []
+    assert killed.messages("StateNotSaved") + killed.messages("Misconfigured") == []
     record_result(program, age, versions, "exact")

@@ -64,7 +64,7 @@ def test_a_job_without_a_file_can_be_inspected(server: Server, tmp_path: Path) -
         done = subprocess.run(command, input=bytes(range(256)) * 1000, capture_output=True, check=False)
         assert (done.returncode, done.stderr, done.stdout == bytes(range(256)) * 1000) == (7, b"1 ***\n", True)
         assert_a_shell_works(keepstep("job", "exec", job))
-        assert [event["message"] for event in client.events(job) if event["reason"] == "ExecStarted"] == [
+        assert [event["message"] for event in client.events(job) if event["reason"] == "Requested"] == [
             "a user ran a command beside rank 1: sh -c 'cat; echo $RANK $KEY >&2; exit 7 # ***'",
             "a user opened a shell beside rank 0",
         ]

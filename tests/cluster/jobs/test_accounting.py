@@ -27,13 +27,13 @@ def test_five_kills_a_suspension_and_a_move(server: Server) -> None:
     assert between(job.get()["created_at"], end_at) > 0.1 * 10**5  # each step sleeps for 0.1 s
 
     kill(*job.actors("Coordinator"))
-    wait_event(job, "ComponentRestarted", "a new coordinator")
+    wait_event(job, "Notice", "a new coordinator")
     server.post(f"/jobs/{job.id}/suspend")
     job.wait_state("SUSPENDED")
     server.post(f"/jobs/{job.id}/resume")
     job.wait_step(job.get()["best_step"] + 5, 120)
     server.post(f"/nodes/{node_of(job, 0)['name']}/drain", {"reason": "a test"})
-    wait_event(job, "Restoring")
+    wait_event(job, "NodesChanged", "Resumed")
     server.post(f"/jobs/{job.id}/cancel")
     steps = job.wait()["step"]
 

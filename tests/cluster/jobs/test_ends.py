@@ -62,7 +62,7 @@ def test_a_process_that_hangs_in_the_kernel_holds_no_job(server: Server, freezer
     pid = job.pid(0)
     freezer.freeze(pid)
     server.post(f"/jobs/{job.id}/cancel", {"force": True})
-    stuck = wait_for("the job reports it", lambda: (now := job.get())["reason"] == "NotRemoved" and now, 120)
+    stuck = wait_for("the job reports it", lambda: (now := job.get())["reason"] == "NeedsAction" and now, 120)
     assert stuck["state"] == "CANCELLING"
     assert f"processes [{pid}] on node" in stuck["message"]
     assert "hang in the kernel after SIGKILL" in stuck["message"]

@@ -35,4 +35,4 @@ def test_a_job_reads_its_inputs_and_only_its_retry_accepts_a_change(server: Serv
     assert (refused["reason"], "'b' has" in refused["message"]) == ("UserError", True), refused["message"]
     retry = Job(server, client.retry(job.id)["id"])
     assert retry.wait()["state"] == "SUCCEEDED", retry.get()["message"]
-    assert len(retry.messages("SettingsChanged", "'b' has")) == 1
+    assert len(retry.messages("Notice", "'b' has")) == 1

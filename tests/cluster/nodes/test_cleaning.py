@@ -24,7 +24,7 @@ def test_a_job_outlives_full_memory_and_cleaned_folders(tmp_path: Path, monkeypa
         job.wait_step(25, 120)
         for folder in cluster_record.cluster_folders(cluster):
             shutil.rmtree(folder, ignore_errors=True)
-        assert job.recovered(1, 120)["cause"] == "agent_lost"
+        assert job.recovered(1, 120)["cause"] == "node_lost"
         step = job.get()["step"]
         wait_for("a new checkpoint", lambda: (job.get()["checkpoint_step"] or 0) > step)
         before = len(job.items("incidents"))

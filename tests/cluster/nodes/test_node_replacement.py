@@ -22,8 +22,8 @@ def test_the_only_job_leaves_a_bad_node(server: Server, flaw: str) -> None:
     job = moving(server, {"nodes": 2}, restart={"max_infrastructure": 1000})  # it crashes for as long as the new node warms up
     bad = node_of(job, 1)
     (job.home / "work" / f"{flaw}-1").touch()
-    wait_event(job, "NodesChanged", f"from {bad['name']}", limit_s=240)
-    assert len(job.messages("NodesChanging", "tries another node")) == 1
+    wait_event(job, "NodesChanged", f"Moved from {bad['name']}", limit_s=240)
+    assert len(job.messages("NodesChanged", "tries another node")) == 1
     assert all((incident["lost_steps"] or 0) <= ROUND_STEPS for incident in job.items("incidents"))
     finish(job)
 
@@ -37,13 +37,13 @@ def test_a_free_node_takes_over_also_under_a_new_coordinator(server: Server) -> 
     wait_for("the lost node is released", lambda: [node["index"] for node in job.items("attempts")[0]["nodes"]] == [1, 2])
 
     kill(*job.actors("Coordinator"))
-    wait_event(job, "ComponentRestarted", "a new coordinator")
+    wait_event(job, "Notice", "a new coordinator")
     lost = node_of(job, 2)["id"]
     kill_everything(job, 2)
     assert_replaced(job, 2, lost)
 
     kill(*job.actors("Coordinator"))  # none of the nodes with which it was created is left
-    wait_event(job, "ComponentRestarted", "a new coordinator", 2)
+    wait_event(job, "Notice", "a new coordinator", 2)
     assert_undisturbed(job)
     points, last = curve(job), job.get()["step"]
     assert points == sorted(set(points))
@@ -55,7 +55,7 @@ def test_a_size_with_which_the_script_fails_is_skipped(server: Server) -> None:
     job = moving(server, {"nodes": 3, "min_nodes": 1}, env={"ELASTIC": "1", "BAD_SIZE": "2"}, timeouts={"shrink_s": 0})
     order(server, "drain", node_of(job, 1)["name"])
     incident = job.recovered(1, 120)
-    assert (incident["cause"], incident["lost_steps"], incident["restored_from"]) == ("cannot_resize", 0, "peer")
+    assert (incident["cause"], incident["lost_steps"], incident["restored_from"]) == ("exception", 0, "peer")
     assert [checkpoint["step"] for checkpoint in job.items("checkpoints")] == [incident["resumed_step"]]
     assert wait_event(job, "NodesChanged", "Went from", 2).startswith("Went from 2 to 1 node")
     finish(job)

@@ -27,7 +27,7 @@ def test_a_lost_node_costs_an_attempt_and_the_job_goes_on_when_it_is_back(server
     assert attempts[1]["outcome"] == "LOST"
     assert attempts[1]["nodes"] == first["nodes"] != attempts[2]["nodes"]
     (incident,) = job.items("incidents")
-    assert incident["cause"] in ("agent_lost", "node_lost")
+    assert incident["cause"] == "node_lost"
     assert (incident["class"], incident["action"]) == ("infrastructure", "relaunch")
     assert incident["blamed_node"] == attempts[1]["nodes"][0]["node_id"]
     assert incident["restored_from"] == "storage"

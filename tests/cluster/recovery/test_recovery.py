@@ -30,17 +30,17 @@ def test_training_outlives_rank_agent_coordinator_all_of_these_and_server(server
     assert killed_at - 0.01 <= os.path.getmtime(job.home / "logs/a1/g1")
 
     kill(job.actors("Agent")[0])
-    assert job.recovered(2)["cause"] == "agent_lost"
+    assert job.recovered(2)["cause"] == "node_lost"
 
     kill(job.actors("Coordinator")[0])
-    wait_for("the coordinator's return", lambda: job.messages("ComponentRestarted", "a new coordinator"))
+    wait_for("the coordinator's return", lambda: job.messages("Notice", "a new coordinator"))
     assert job.get()["generation"] == 2, "the coordinator's death must not touch the ranks"
 
     for pid in (*job.actors("Coordinator"), *job.actors("Agent")):
         kill(pid)
     incident = job.recovered(3)
-    assert (incident["cause"], incident["restored_from"]) == ("agent_lost", "memory")
-    assert len(job.messages("ComponentRestarted", "a new coordinator")) == 2
+    assert (incident["cause"], incident["restored_from"]) == ("node_lost", "memory")
+    assert len(job.messages("Notice", "a new coordinator")) == 2
 
     server.kill()
     server.up()
@@ -64,7 +64,7 @@ def test_drills_inject_real_faults_and_the_job_recovers(server: Server) -> None:
         "hang": ("hang", None, None, 1, INFRASTRUCTURE),
         "oom": ("oom_killed", KILLED, None, 1, "out_of_memory"),
         "exit": ("exit_code", None, 35, 1, INFRASTRUCTURE),
-        "agent": ("agent_lost", None, None, None, INFRASTRUCTURE),
+        "agent": ("node_lost", None, None, None, INFRASTRUCTURE),
     }
     for count, fault in enumerate(expected, 1):
         job.wait_step((job.get()["step"] or 0) + 5)

@@ -39,6 +39,6 @@ def test_a_kill_a_suspension_a_lost_node_and_a_retry_each_go_on(server: Server) 
     await_epoch(4)
     verb(server, job.id, "cancel")
     job.wait()
-    assert len(job.messages("Restoring", "because the script failed on")) == 3
+    assert len(job.messages("Notice", "because the script failed on")) == 3
     job = Job(server, verb(server, job.id, "retry", 201)["id"])
     await_epoch(5)

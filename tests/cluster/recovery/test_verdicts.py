@@ -31,7 +31,7 @@ def test_a_rank_that_leaves_early_with_0_is_the_culprit(server: Server) -> None:
     ended = job.wait()
     assert (ended["state"], ended["reason"]) == ("FAILED", "UserError")
     (incident,) = job.items("incidents")
-    assert (incident["cause"], incident["class"], incident["blamed_rank"], incident["exit_code"]) == ("early_exit", "user_error", 1, 0)
+    assert (incident["cause"], incident["class"], incident["blamed_rank"], incident["exit_code"]) == ("exit_code", "user_error", 1, 0)
     assert "Rank 1 exited with code 0" in incident["message"]
     assert "while rank 0 was still running" in incident["message"]
 
@@ -137,5 +137,5 @@ def test_a_program_that_fails_on_nan_goes_back_to_the_state_before(server: Serve
     assert incident["resumed_step"] in (10, 20)  # a busy machine leaves the second checkpoint out
     assert incident["lost_steps"] == 32 - incident["resumed_step"]
     assert "NonFinite" in job.reasons()
-    assert job.messages("Restoring", "going back to the checkpoint")
+    assert job.messages("Notice", "going back to the checkpoint")
     assert "step=40 w=40.0" in job.log(0)

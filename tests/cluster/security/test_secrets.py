@@ -109,7 +109,7 @@ def test_set_gives_a_running_job_a_new_secret_and_budget(server: Server) -> None
     wait_for("the first start", lambda: "token" in job.log(0))
     done = keepstep("job", "set", job.id, f"secrets.CANARY=new-{value}", "restart.max_user_errors=1", "--state-dir", str(server.state_dir))
     assert "at their next start" in done.stdout + done.stderr
-    wait_for("the coordinator has it", lambda: job.reasons().count("SpecChanged") == 2)
+    wait_for("the coordinator has it", lambda: job.messages("Notice", "received the change"))
     job.let_finish()
     assert (job.wait()["state"], job.get()["attempt"]) == ("SUCCEEDED", 1)
     assert "token *** before ***" in job.log(0, 1)

@@ -83,8 +83,7 @@ class Life:
             assert len(crashes) <= len(self.killed), details
         else:
             assert len(crashes) == len(self.killed), details
-        reasons = self.job.reasons()
-        assert reasons.count("Submitted") == 1, details
+        assert len(self.job.messages("Queued", "submitted")) == 1, details
 
 
 class Trial:

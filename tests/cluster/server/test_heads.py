@@ -167,7 +167,7 @@ def test_an_existing_ray_dies_and_is_restarted(existing: ExistingRay, joined: Se
     assert "the job starts again once all its old ranks have ended" in held["message"]
     if until_relaunch:
         incident = wait_for("the relaunch", lambda: [i for i in job.items("incidents") if i["recovery_seconds"]], 120)[0]
-        assert (incident["cause"], incident["restored_from"]) == ("group_lost", "storage")
+        assert (incident["cause"], incident["restored_from"]) == ("node_lost", "storage")
         assert not any(psutil.pid_exists(pid) for pid in ranks)
         job.let_finish()
         assert job.wait()["state"] == "SUCCEEDED"
@@ -199,7 +199,7 @@ def test_the_embedded_head_dies_under_a_job_and_both_come_back_by_themselves(own
     wait_for("/readyz reports it", lambda: own_server.http.get("/readyz").json()["cluster_problem"], 10)
     incident = job.recovered(1)
     assert_truthful(watch.end(), lost_at, attempt=1)
-    assert (incident["cause"], incident["class"], incident["restored_from"]) == ("group_lost", "infrastructure", "storage")
+    assert (incident["cause"], incident["class"], incident["restored_from"]) == ("node_lost", "infrastructure", "storage")
     assert not any(psutil.pid_exists(pid) for pid in ranks)
     first, second = sorted(job.items("attempts"), key=lambda attempt: attempt["attempt"])
     assert (first["outcome"], first["state"]) == ("LOST", "ENDED")

@@ -85,4 +85,4 @@ def test_ranks_that_train_separate_models_get_a_warning(shm: Path, way: str) -> 
         group.wait([0, 0])
     finally:
         group.end()
-    assert {reason for _, reason, _ in read_notes(shm, ()).values()} == ({"RanksNotJoined"} if way in ("alone", "local_batch") else set())
+    assert {reason for _, reason, _ in read_notes(shm, ()).values()} == ({"StateNotSaved"} if way in ("alone", "local_batch") else set())

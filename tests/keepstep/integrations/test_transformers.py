@@ -44,7 +44,7 @@ class Job:
         return self.launcher.run(shm, self.ranks, f"train_transformers.py {args}", codes, restore, **usual | variables)[0]
 
     def warnings(self) -> list[str]:
-        return [text for _, reason, text in read_notes(self.shm, ()).values() if reason != "UntestedVersion"]
+        return [text for _, reason, text in read_notes(self.shm, ()).values() if reason != "Misconfigured"]
 
 
 @pytest.fixture

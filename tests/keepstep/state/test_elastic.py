@@ -119,6 +119,6 @@ def test_a_position_that_cannot_be_divided_again_refuses_a_resize(warm: Warm, sh
     warm.run(shm, 2, "resized.py loader", [0, 0])
     assert not StatusPage.open(shm / "board-0").read().elastic  # so the job waits for a node
     ((_, reason, text),) = read_notes(shm, ()).values()
-    assert reason is EventReason.RESIZE_REFUSED
+    assert reason is EventReason.MISCONFIGURED
     assert "reader is a StatefulDataLoader" in text
     assert "use 2 ranks" in str(stage_checkpoint(store_checkpoint(shm, tmp_path, 3, 2), shm, "staged", [0], 1))

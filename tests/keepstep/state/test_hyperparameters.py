@@ -112,7 +112,7 @@ def test_the_event_names_each_setting_with_both_values(shm: Path, retry: Callabl
     (used,) = train(shm, range(3, 4), SCHEDULES["steps"], rate=0.04, weight_decay=0.5, amsgrad=True)
     assert used == pytest.approx((0.02, 0.15, 0.9, 0.5))
     assert events(shm) == [
-        "SettingsChanged: Settings have changed since the restored state was saved: optimizer.lr from 0.1 to 0.04 (its schedule is now "
+        "Notice: Settings have changed since the restored state was saved: optimizer.lr from 0.1 to 0.04 (its schedule is now "
         "at 0.02); optimizer.weight_decay from 0.01 to 0.5; optimizer.amsgrad from False to True (not applied, because the saved "
         "optimizer has no state for it)"
     ]

@@ -36,27 +36,27 @@ def _history(store: SqlStore, job: Job) -> list[str]:
 
 
 def test_a_step_decided_on_an_old_version_is_refused_whole(store: SqlStore, job: Job) -> None:
-    asked = store.save_intent(ordered(job), JobEvent(job.id, T0, "CancelRequested", "by the user"))
+    asked = store.save_intent(ordered(job), JobEvent(job.id, T0, "Stopping", "by the user"))
     with pytest.raises(VersionConflictError, match=f"{job.id} has changed since version 1"):
         store.save_update(full_step(job), FENCE)
     assert store.job(job.id) == asked
     assert (store.attempts(job.id), store.incidents(job.id, 5, None)[0], store.checkpoints(job.id, 5, None)[0]) == ([], [], [])
-    assert _history(store, job) == ["Submitted", "CancelRequested"]
+    assert _history(store, job) == ["Queued", "Stopping"]
 
 
 def test_intent_on_an_old_version_is_refused_whole(store: SqlStore, job: Job) -> None:
     saved = store.save_update(full_step(job), FENCE)
     with pytest.raises(VersionConflictError):
-        store.save_intent(ordered(job), JobEvent(job.id, T0, "CancelRequested", "by the user"))
+        store.save_intent(ordered(job), JobEvent(job.id, T0, "Stopping", "by the user"))
     assert store.job(job.id) == saved
-    assert "CancelRequested" not in _history(store, job)
+    assert "Stopping" not in _history(store, job)
 
 
 def test_concurrent_events_are_all_saved(store: SqlStore, job: Job) -> None:
     events = [JobEvent(job.id, T0, f"Reason{number}", "something happened") for number in range(30)]
     with ThreadPoolExecutor(8) as pool:
         assert all(pool.map(lambda event: store.add_event(job, event), events))
-    assert set(_history(store, job)) == {"Submitted", *(event.reason for event in events)}
+    assert set(_history(store, job)) == {"Queued", *(event.reason for event in events)}
 
 
 def test_each_writer_writes_its_own_columns_only(store: SqlStore, job: Job) -> None:
@@ -66,7 +66,7 @@ def test_each_writer_writes_its_own_columns_only(store: SqlStore, job: Job) -> N
     assert found is not None
     assert (found.name, found.created_at) == (job.name, job.created_at)
     wished = replace(saved, stop=Stop(StopCause.CANCEL, grace_s=1.0), state=JobState.SUCCEEDED)
-    store.save_intent(wished, JobEvent(job.id, T0, "CancelRequested", "by the user"))
+    store.save_intent(wished, JobEvent(job.id, T0, "Stopping", "by the user"))
     found = store.job(job.id)
     assert found is not None
     assert (found.stop, found.state) == (wished.stop, JobState.RECOVERING)
@@ -91,7 +91,7 @@ def test_a_write_that_fails_in_its_middle_leaves_nothing(store: SqlStore, job: J
         store.save_update(replace(step, checkpoints=(*step.checkpoints, stray)), FENCE)
     assert store.job(job.id) == job
     assert store.attempts(job.id) == []
-    assert _history(store, job) == ["Submitted"]
+    assert _history(store, job) == ["Queued"]
 
 
 def test_nothing_is_written_for_a_step_that_changes_nothing(store: SqlStore, job: Job) -> None:
@@ -104,7 +104,7 @@ def test_a_report_that_comes_twice_changes_nothing(store: SqlStore, job: Job) ->
     step = full_step(first)
     second = store.save_update(replace(step, events=step.events[:1]), FENCE)
     assert second.version == first.version + 1
-    assert _history(store, job) == ["Submitted", "RankKilled", "Recovering"]
+    assert _history(store, job) == ["Queued", "RankKilled", "Recovering"]
     assert store.incidents(job.id, 5, None)[0] == [incident(job)]
     assert len(store.checkpoints(job.id, 5, None)[0]) == 2
     assert len(store.attempts(job.id)) == 1
@@ -214,8 +214,8 @@ def test_events_and_checkpoints_are_shown_without_what_cannot_be_read(sqlite_sto
     with sqlite3.connect(tmp_path / "keepstep.db") as connection:
         connection.execute("UPDATE events SET at = 'soon' WHERE reason = 'RankKilled'")
         connection.execute("UPDATE checkpoints SET bytes = 'few' WHERE step = ?", (step,))
-    assert [event.reason for event in sqlite_store.events(job.id, 9, None)[0]] == ["Submitted", "Recovering"]
-    assert [event.reason for event in sqlite_store.events_after(job.id, 0, 9)] == ["Submitted", "Recovering"]
+    assert [event.reason for event in sqlite_store.events(job.id, 9, None)[0]] == ["Queued", "Recovering"]
+    assert [event.reason for event in sqlite_store.events_after(job.id, 0, 9)] == ["Queued", "Recovering"]
     assert [found.step for found in sqlite_store.checkpoints(job.id, 9, None)[0]] == [17]
     with pytest.raises(UnreadableRecordError, match="in the table checkpoints"):
         sqlite_store.checkpoint(job.id, step)
@@ -238,11 +238,11 @@ def test_messages_are_saved_in_bulk_except_for_jobs_that_changed_meanwhile(store
     others = [new_job(number) for number in (2, 3)]
     for other in others:
         store.add_job(other, submitted(other), None, "h")
-    asked = store.save_intent(ordered(job), JobEvent(job.id, T0, "CancelRequested", "by the user"))
+    asked = store.save_intent(ordered(job), JobEvent(job.id, T0, "Stopping", "by the user"))
     updated = [replace(each, message=f"position {n}", look_again_at=T0, name="other") for n, each in enumerate([job, *others])]
     store.save_explanations(updated, FENCE)
     assert store.job(job.id) == asked
     for n, other in enumerate(others, 1):
         assert store.job(other.id) == replace(other, message=f"position {n}", look_again_at=T0, version=2)
-        assert _history(store, other) == ["Submitted"]
+        assert _history(store, other) == ["Queued"]
     store.save_explanations([], FENCE)

@@ -21,7 +21,7 @@ def test_the_same_key_and_body_give_the_same_job(store: SqlStore) -> None:
     assert store.add_job(first, submitted(first), "k", "h") == (first, True)
     assert store.add_job(second, submitted(second), "k", "h") == (first, False)
     assert store.job(second.id) is None
-    assert [event.reason for event in store.events(first.id, 9, None)[0]] == ["Submitted"]
+    assert [event.reason for event in store.events(first.id, 9, None)[0]] == ["Queued"]
 
 
 def test_the_same_key_with_another_body_is_refused(store: SqlStore) -> None:

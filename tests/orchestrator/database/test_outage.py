@@ -96,7 +96,7 @@ def test_a_killed_writer_leaves_whole_decisions(url: str, store: SqlStore) -> No
     assert set(printed) <= set(jobs)
     for job in jobs.values():
         events = [event.reason for event in store.events(job.id, 9, None)[0]]
-        assert events == (["Submitted"] if job.version == 1 else ["Submitted", "RankKilled", "Recovering"])
+        assert events == (["Queued"] if job.version == 1 else ["Queued", "RankKilled", "Recovering"])
         assert len(store.attempts(job.id)) == job.version - 1
     if url.startswith("sqlite"):
         with sqlite3.connect(url.removeprefix("sqlite:///")) as connection:

@@ -108,7 +108,7 @@ def test_histories_page_in_order(store: SqlStore) -> None:
         )
         store.save_intent(replace(other, version=1 + number), JobEvent(other.id, T0, "Other", "another job"))
     events = _all(lambda cursor: store.events(job.id, 3, cursor))
-    assert [event.reason for event in events] == ["Submitted", *(f"E{number}" for number in range(7))]
+    assert [event.reason for event in events] == ["Queued", *(f"E{number}" for number in range(7))]
     incidents = _all(lambda cursor: store.incidents(job.id, 2, cursor))
     assert [found.generation for found in incidents] == list(range(7))
     checkpoints = _all(lambda cursor: store.checkpoints(job.id, 2, cursor))

@@ -46,7 +46,7 @@ def test_every_field_comes_back(store: SqlStore) -> None:
     store.add_job(parent, submitted(parent), None, "h")
     store.save_update(JobUpdate(replace(parent, state=JobState.FAILED), None), FENCE)
     store.add_job(job, submitted(job), None, "h")
-    asked = store.save_intent(ordered(job), JobEvent(job.id, T0, "CancelRequested", "by the user"))
+    asked = store.save_intent(ordered(job), JobEvent(job.id, T0, "Stopping", "by the user"))
     step = full_step(asked)
     saved = store.save_update(step, FENCE)
 
@@ -58,7 +58,7 @@ def test_every_field_comes_back(store: SqlStore) -> None:
     found, _ = store.events(job.id, 10, None)
     assert [replace(event, id=None) for event in found] == [
         submitted(job),
-        JobEvent(job.id, T0, "CancelRequested", "by the user"),
+        JobEvent(job.id, T0, "Stopping", "by the user"),
         *step.events,
     ]
     assert [event.id for event in found] == sorted({event.id for event in found})

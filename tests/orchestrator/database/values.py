@@ -57,7 +57,7 @@ def spec(name: str = "plain", **fields: Any) -> JobSpec:
 def new_job(number: int = 0, **fields: Any) -> Job:
     fields = {"name": f"job {number}", "created_at": T0 + number} | fields
     fields.setdefault("spec", spec(fields["name"]))
-    return Job(id=job_id(number), state=JobState.PENDING, reason="Submitted", message="waits", **fields)
+    return Job(id=job_id(number), state=JobState.PENDING, reason="Queued", message="waits", **fields)
 
 
 def retried(job: Job) -> Job:
@@ -70,7 +70,7 @@ def retried(job: Job) -> Job:
 
 
 def submitted(job: Job) -> JobEvent:
-    return JobEvent(job.id, job.created_at, "Submitted", "submitted", source_seq=1)
+    return JobEvent(job.id, job.created_at, "Queued", "submitted", source_seq=1)
 
 
 def incident(job: Job, generation: int = 3, **fields: Any) -> Incident:
@@ -202,7 +202,7 @@ def full_step(job: Job) -> JobUpdate:
         prior_best_step=5,
         ranks=(rank(0), rank(1)),
         outcome=Outcome.LOST,
-        reason="GroupLost",
+        reason="NodeLost",
         message="is gone",
         started_at=T0 + 1.5,
         ended_at=T0 + 8,

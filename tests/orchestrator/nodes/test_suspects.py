@@ -88,7 +88,7 @@ def test_jobs_that_fail_everywhere_cordon_nothing() -> None:
     fleet = Fleet()
     for job in "abc":
         for name in fleet.nodes:
-            fleet.blame(job, cause="start_timeout", blamed_node=name)
+            fleet.blame(job, cause="cannot_start", blamed_node=name)
     assert not fleet.cordoned
 
 

@@ -168,7 +168,7 @@ def test_an_idle_gpu_is_waste(run: Run, busy: float | None, age_s: float, wasted
     assert totals.gpu_hours.get(Bucket.IDLE_GPUS, 0) * HOUR == pytest.approx(30 if wasted else 0, abs=7)
     assert sum(totals.gpu_hours.values()) == pytest.approx(4 * totals.held_s / HOUR)
     warnings = run.store.warnings(run.jobs)[run.jobs[0]]
-    assert [(each.reason, "GPU 1 of node0" in each.message) for each in warnings] == ([("GpuIdle", True)] if wasted else [])
+    assert [(each.reason, "GPU 1 of node0" in each.message) for each in warnings] == ([("Misconfigured", True)] if wasted else [])
 
 
 @pytest.mark.slow

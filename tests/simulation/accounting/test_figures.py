@@ -87,5 +87,5 @@ def test_a_full_storage_is_one_episode_also_across_a_restart(run: Run) -> None:
     run.cluster.storage.full.clear()
     until(run, lambda: not job(run).save_lag.overdue_since)
     overdue, resumed = (event for event in run.store.events(run.jobs[0], 1000, None)[0] if event.reason.startswith("Saving"))
-    assert (overdue.reason, overdue.source, resumed.reason) == ("SavingOverdue", "attempt-1", "SavingResumed")
+    assert (overdue.reason, overdue.source, resumed.reason) == ("SavingOverdue", "attempt-1", "Notice")
     assert "Last error: " in overdue.message

@@ -95,7 +95,7 @@ def test_a_dead_gpu_is_one_incident_that_names_node_and_xid(run: Run) -> None:
 
 def events_since(run: Run, at: float) -> list[JobEvent]:
     events, _ = run.store.events(run.jobs[0], 1000, None)
-    return [event for event in events if event.at >= at and event.reason != "CheckpointCommitted"]
+    return [event for event in events if event.at >= at]
 
 
 @pytest.mark.parametrize("spare_nodes", [0, 1])

@@ -159,7 +159,7 @@ def test_an_elastic_victim_is_suspended_starts_small_and_grows_back(run: Run) ->
 def test_a_job_starts_small_and_grows_unless_its_script_forbids_it(run: Run, script: str, attempt: int) -> None:
     training(run, nodes=1, preemptible=False)
     submit(run, script, nodes=2, min_nodes=1)
-    until(run, lambda: job(run, 1).state is JobState.RUNNING or messages(run, 1, "TooFewNodes"))
+    until(run, lambda: job(run, 1).state is JobState.RUNNING or len(messages(run, 1, "Queued")) > 1)
     assert (job(run, 1).failures, job(run, 1).checkpoint_step) == ((), None)
     run.service.cancel(run.jobs[0])
     until(run, lambda: len(lineup(run, 1)) == 2 and job(run, 1).state is JobState.RUNNING)

@@ -97,7 +97,7 @@ def test_an_exception_with_undecodable_bytes_is_reported(tmp_path: Path) -> None
 @pytest.mark.parametrize(
     ("ending", "outcome", "reason"),
     [
-        (None, Outcome.LOST, Reason.PROCESSES_STUCK),
+        (None, Outcome.LOST, Reason.NODE_LOST),
         (Ending(Outcome.FAILED, Reason.USER_ERROR, "", save=False), Outcome.FAILED, Reason.USER_ERROR),
     ],
 )

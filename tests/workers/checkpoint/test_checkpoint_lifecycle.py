@@ -84,7 +84,7 @@ def test_one_that_cannot_be_removed_keeps_no_other_and_is_tried_again(tmp_path: 
         async with led(led_spec(tmp_path, every_steps=10, keep_last=2)) as group:
             await group.launch()
             await group.until(lambda: len(group.group.inventory.pruned) >= 2)
-            (message,) = group.heard("RetentionFailed")
+            (message,) = group.heard("CheckpointFailed")
             assert folder_name(10, 1, 0) in message
             first = tmp_path / FOLDER / folder_name(10, 1, 0)
             assert first.exists()

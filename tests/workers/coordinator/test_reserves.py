@@ -56,7 +56,7 @@ def test_users_get_the_notes_of_a_reserve_only_once_it_is_granted(tmp_path: Path
                 return any(event.message == "a file was added" for event in group.coordinator.group.event_log.events)
 
             reserve = await add_reserve(group)
-            reserve.agent.context.notes.add(0, EventReason.SETTINGS_CHANGED, "a file was added")
+            reserve.agent.context.notes.add(0, EventReason.NOTICE, "a file was added")
             await await_status(group, reserve)
             await group.lose_nodes(group.spec.nodes[1])
             await group.until(lambda: group.coordinator.group.membership.lost)

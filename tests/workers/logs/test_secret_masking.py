@@ -111,7 +111,7 @@ def status_with(text: str) -> AgentStatus:
         metrics={text: 0.5},
         missing_files=(name,),
         stacks=(stacks,),
-        notes=((0, EventReason.RECORD_INCOMPLETE, text),),
+        notes=((0, EventReason.NOTICE, text),),
         fetch=FetchStatus(problem=text),
     )
 

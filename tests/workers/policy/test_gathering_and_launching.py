@@ -71,7 +71,7 @@ def warming(since: float = NOW - 10, **changes: Any) -> Group:
             look(status(0), SILENT),
             Ended,
             (),
-            "StartTimeout",
+            "CannotStart",
             None,
             id="too long silent",
         ),
@@ -103,7 +103,7 @@ def warming(since: float = NOW - 10, **changes: Any) -> Group:
             look(status(0), status(1, ready=False)),
             Ended,
             (),
-            "StartTimeout",
+            "CannotStart",
             None,
             id="never warm",
         ),
@@ -255,7 +255,7 @@ def test_a_recovery_that_ends_an_agent_each_time_is_given_up(state: State) -> No
         back = look(status(0, **fenced), status(1, incarnation=f"after turn {turns}", **fenced), catalog=(found(30),))
         before = decide_group(died.group, back, now).group
         assert turns < 20
-    assert (turns, before.ending.outcome, before.ending.reason) == (6, Outcome.LOST, "NoProgress")
+    assert (turns, before.ending.outcome, before.ending.reason) == (6, Outcome.LOST, "BudgetSpent")
     assert now - NOW > 1 + 2 + 4 + 8, "each turn waits longer"
 
 
@@ -266,7 +266,7 @@ def test_a_recovery_that_ends_an_agent_each_time_is_given_up(state: State) -> No
 def test_an_end_before_the_ranks_run_is_immediate(state: State) -> None:
     decision = decide_group(group(state, restore=STORAGE_30), look(status(0), status(1, rank(1)), end_request=END), NOW)
     assert short(decision) == (Stopping, STOP, "StoppingRanks")
-    assert (decision.group.ending.outcome, decision.group.ending.reason, said(decision)) == (Outcome.STOPPED, "Stopped", ["Ending"])
+    assert (decision.group.ending.outcome, decision.group.ending.reason, said(decision)) == (Outcome.STOPPED, "Cancelled", ["Stopping"])
 
 
 @pytest.mark.parametrize(

@@ -190,7 +190,9 @@ def test_grace(
     decision = decide_group(group(Terminating(since), end_request=EndRequest(since, grace_s)), seen, NOW)
     assert (*short(decision), decision.look_again_at) == (state, actions, reason, look_again_at)
     assert ends(decision.group) == (Outcome.STOPPED if state is Stopping else None)
-    killed = ["sent SIGKILL" in e.message for e in decision.group.event_log.events if e.reason == "Ending" and "grace period" in e.message]
+    killed = [
+        "sent SIGKILL" in e.message for e in decision.group.event_log.events if e.reason == "Stopping" and "grace period" in e.message
+    ]
     by_themselves = all(r.ended_at is not None for a in seen.agents if a.status for r in a.status.ranks)
     assert killed == ([] if state is Terminating else [not by_themselves])
 
@@ -206,7 +208,7 @@ def test_zero_grace_kills_at_once() -> None:
     seen = ranks_seen(rank(0), rank(1), end_request=EndRequest(NOW, 0.0))
     first = decide_group(TRAINS, seen, NOW)
     assert (first.actions, first.look_again_at) == (TERMINATE, NOW)
-    assert explained(decide_group(first.group, seen, NOW)) == (Stopping, STOP, "Stopped")
+    assert explained(decide_group(first.group, seen, NOW)) == (Stopping, STOP, "Cancelled")
 
 
 KEEP = EndRequest(NOW - 31, 30.0, save=True)
@@ -243,15 +245,15 @@ AT_40 = CheckpointRecord("job-x", 1, GENERATION, 40, "/c/40", 1, 1, 2, NOW, 0.1)
             idle(),
             Ended,
             (),
-            "Stopped",
+            "Cancelled",
             id="goes back behind it",
         ),
         pytest.param(
-            group(Gathering(NOW - 10, Need.LAUNCHERS), generation=-1), idle(ready=False), Ended, (), "Stopped", id="nothing ran yet"
+            group(Gathering(NOW - 10, Need.LAUNCHERS), generation=-1), idle(ready=False), Ended, (), "Cancelled", id="nothing ran yet"
         ),
         pytest.param(group(Saving(NOW - 10, SUCCESS)), look(*LEFT_40), Saving, SAVE, "WritingFinalCheckpoint", id="it succeeds"),
         pytest.param(group(Saving(NOW - 10, ON_REQUEST)), look(*LEFT_40), Saving, SAVE, "WritingFinalCheckpoint", id="it lasts"),
-        pytest.param(group(Saving(NOW - 10, ON_REQUEST)), idle(), Ended, (), "Stopped", id="nothing to save"),
+        pytest.param(group(Saving(NOW - 10, ON_REQUEST)), idle(), Ended, (), "Cancelled", id="nothing to save"),
         pytest.param(
             group(Saving(NOW - 10, ON_REQUEST)),
             look(status(0), DIED),
@@ -260,8 +262,8 @@ AT_40 = CheckpointRecord("job-x", 1, GENERATION, 40, "/c/40", 1, 1, 2, NOW, 0.1)
             "WritingFinalCheckpoint",
             id="an agent is awaited",
         ),
-        pytest.param(group(Saving(LATE, ON_REQUEST)), look(status(0), GONE), Ended, (), "Stopped", id="it does not return"),
-        pytest.param(group(Saving(NOW - SAVE_STALL_S - 1, ON_REQUEST)), look(*LEFT_40), Ended, (), "Stopped", id="too slow"),
+        pytest.param(group(Saving(LATE, ON_REQUEST)), look(status(0), GONE), Ended, (), "Cancelled", id="it does not return"),
+        pytest.param(group(Saving(NOW - SAVE_STALL_S - 1, ON_REQUEST)), look(*LEFT_40), Ended, (), "Cancelled", id="too slow"),
     ],
 )
 def test_end_with_the_state_saved(before: Group, seen: GroupObservation, state: type[State], actions: Any, reason: str) -> None:
@@ -340,7 +342,7 @@ def test_a_later_request_shortens_and_one_that_saves_nothing_stays() -> None:
     assert asked.merge(EndOrder(5, save=False)) == EndRequest(KEEP.at, 5, save=False)
     assert asked.merge(EndOrder(5, save=False)).merge(EndOrder(30, save=True)) == EndRequest(KEEP.at, 5, save=False)
     cancelled = decide_group(group(Saving(NOW - 10, ON_REQUEST), end_request=replace(KEEP, save=False)), idle(), NOW)
-    assert (short(cancelled), cancelled.group.ending.message) == ((Ended, (), "Stopped"), "ended on request")
+    assert (short(cancelled), cancelled.group.ending.message) == ((Ended, (), "Cancelled"), "ended on request")
 
 
 def fenced(*ranks: RankReport) -> GroupObservation:
@@ -372,9 +374,9 @@ def test_the_end_is_when_the_last_rank_ended() -> None:
 @pytest.mark.parametrize("seen", [ranks_seen(rank(0), KILLED), idle(end_request=END), idle(catalog=(found(3),)), look(DIED)])
 @pytest.mark.parametrize("state", [Stopping, Saving, Ended])
 def test_an_outcome_never_changes(state: type[State], seen: GroupObservation, outcome: Outcome) -> None:
-    before = group(state(NOW - 10, Ending(outcome, Reason.NO_PROGRESS, "so it is", save=False)))
+    before = group(state(NOW - 10, Ending(outcome, Reason.BUDGET_SPENT, "so it is", save=False)))
     after = decide_group(before, seen, NOW).group
-    assert (after.ending.outcome, after.ending.reason, after.ending.message) == (outcome, "NoProgress", "so it is")
+    assert (after.ending.outcome, after.ending.reason, after.ending.message) == (outcome, "BudgetSpent", "so it is")
 
 
 def test_nothing_follows_the_end() -> None:
@@ -442,8 +444,8 @@ def test_a_lost_agent_is_blamed_not_its_victim(node_lost: bool, cause: str) -> N
 def test_a_node_that_does_not_stop_loses_the_attempt_and_does_not_hide_the_outcome() -> None:
     stuck = look(status(0), STUCK)
     after = decide_group(group(Stopping(NOW - STOP_LIMIT_S - 1), recovery=recovery()), stuck, NOW).group
-    assert (ends(after), after.ending.reason) == (Outcome.LOST, "ProcessesStuck")
-    assert short(decide_group(after, stuck, NOW + AGENT_RETURN_S + 1)) == (Ended, (), "ProcessesStuck")
+    assert (ends(after), after.ending.reason) == (Outcome.LOST, "NodeLost")
+    assert short(decide_group(after, stuck, NOW + AGENT_RETURN_S + 1)) == (Ended, (), "NodeLost")
 
 
 def test_grace_lasts_while_an_agent_is_not_heard() -> None:
@@ -494,7 +496,7 @@ def test_an_ending_stops_the_ranks_then_saves_then_ends() -> None:
     assert short(decide_group(saving.group, look(*LEFT_40, task_results=results), NOW)) == (Ended, (), "UserError")
 
 
-@pytest.mark.parametrize(("state", "reported"), [(Stopping, (None, "")), (Saving, (None, "")), (Ended, (Outcome.STOPPED, "Stopped"))])
+@pytest.mark.parametrize(("state", "reported"), [(Stopping, (None, "")), (Saving, (None, "")), (Ended, (Outcome.STOPPED, "Cancelled"))])
 def test_the_server_hears_of_an_outcome_only_at_the_end(state: type[Stopping | Saving | Ended], reported: tuple[Any, ...]) -> None:
     core = CoordinatorCore(spec(), 1, NOW)
     core.group = group(state(NOW, ON_REQUEST))

@@ -76,7 +76,7 @@ def test_an_end_without_any_progress_causes_a_warning(best_step: int | None, ask
     before = group(Saving(NOW - 10, SUCCESS), best_step=best_step, reports_steps=best_step is not None, given=spec(**asks))
     after = decide_group(before, idle(), NOW)
     assert after.group.ending.outcome == Outcome.SUCCEEDED
-    assert ("FinishedWithoutProgress" in said(after)) is warned
+    assert ("Notice" in said(after)) is warned
 
 
 @pytest.mark.parametrize("trained", [True, False])
@@ -142,7 +142,7 @@ DONE = {"phase": RankPhase.DONE}
 def test_a_grace_period_without_a_save_is_reported(ranks: tuple[RankReport, ...], unsaved: str | None) -> None:
     before = group(Terminating(NOW - 31), end_request=END, reports_steps=ranks[0].reports_steps)
     after = decide_group(before, ranks_seen(*ranks), NOW)
-    messages = [e.message for e in after.group.event_log.events if e.reason == "Ending" and e.rank is not None]
+    messages = [e.message for e in after.group.event_log.events if e.reason == "Stopping" and e.rank is not None]
     assert after.group.ending.outcome == Outcome.STOPPED
     assert bool(messages) is (unsaved is not None)
     if unsaved is not None:

@@ -41,8 +41,8 @@ def unready(index: int, kind: FailureClass | None) -> Any:
             (unready(0, None), unready(1, UNKNOWN)), PROBLEM_REPORTS_S + 1, Outcome.LOST, "CannotStart", "n1", id="they report nothing"
         ),
         pytest.param((unready(0, UNKNOWN),), 1, Outcome.LOST, "CannotStart", "n0", id="the only node: another may do better"),
-        pytest.param((status(0), unready(1, None)), 601, Outcome.LOST, "StartTimeout", "n1", id="one never warm"),
-        pytest.param((unready(0, None), unready(1, None)), 601, Outcome.LOST, "StartTimeout", None, id="none warm"),
+        pytest.param((status(0), unready(1, None)), 601, Outcome.LOST, "CannotStart", "n1", id="one never warm"),
+        pytest.param((unready(0, None), unready(1, None)), 601, Outcome.LOST, "CannotStart", None, id="none warm"),
     ],
 )
 @pytest.mark.parametrize("began_with", [None, recovery(blamed_node="n9")])

@@ -277,4 +277,4 @@ def test_an_agent_reports_changed_data(tmp_path: Path) -> None:
     refused = asyncio.run(status(led_spec(tmp_path / "job", **fields)))
     assert (refused.problem_kind, refused.input_changed, "'empty' is gone" in refused.problem) == (FailureClass.USER, True, True)
     retry = asyncio.run(status(led_spec(tmp_path / "retry", parent_url=str(tmp_path / "job"), **fields)))
-    assert [reason for _, reason, text in retry.notes if "'empty' is gone" in text] == ["SettingsChanged"]
+    assert [reason for _, reason, text in retry.notes if "'empty' is gone" in text] == ["Notice"]

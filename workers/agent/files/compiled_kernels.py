@@ -194,5 +194,5 @@ class CompiledKernels:
             # Every note needs a rank. This one concerns the whole node, so use the first.
             rank = next(iter(self._context.all_ranks), 0)
             self._context.notes.add(
-                rank, EventReason.RECORD_INCOMPLETE, f"{what}: {type(error).__name__}: {error}"
+                rank, EventReason.NOTICE, f"{what}: {type(error).__name__}: {error}"
             )

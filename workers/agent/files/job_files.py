@@ -438,7 +438,7 @@ class JobFileManager:
         for key in [key for key in self._tasks if matches(*key)]:
             self._tasks.pop(key).cancel()
 
-    def _report(self, text: str, reason: EventReason = EventReason.RECORD_INCOMPLETE) -> None:
+    def _report(self, text: str, reason: EventReason = EventReason.NOTICE) -> None:
         """Record an event once. Works from any thread."""
         # The job chooses the names of its files.
         text = text.encode(errors="backslashreplace").decode()

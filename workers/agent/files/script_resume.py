@@ -87,7 +87,7 @@ class ScriptResume:
         self._report_start(text)
 
     def _report_start(self, how: str) -> None:
-        self._report(f"generation {self.order.generation} starts {how}", EventReason.RESTORING)
+        self._report(f"the script starts {how}", EventReason.NOTICE)
 
     def _inherit_checkpoints(self, parent_url: str, tick: TickCallback) -> None:
         """Copy the newest checkpoints that the job which this one retries has written."""
@@ -96,7 +96,7 @@ class ScriptResume:
                 if match.written_ns and self._checkpoints.copy_in(match, tick):
                     self._report(
                         f"KeepStep copied {match.path} from {parent_url.rpartition('/')[2]}",
-                        EventReason.RESTORING,
+                        EventReason.NOTICE,
                     )
 
     @contextlib.contextmanager
@@ -111,7 +111,7 @@ class ScriptResume:
             return
         with tempfile.TemporaryDirectory(dir=self._context.tmp) as folder:
             mirror = FileMirror(
-                Path(folder), url, lambda text: self._report(text, EventReason.RECORD_INCOMPLETE)
+                Path(folder), url, lambda text: self._report(text, EventReason.NOTICE)
             )
             mirror.pull(tick, _find_stored_matches(url, self._policy.when))
             yield Path(folder)

@@ -180,7 +180,7 @@ class GpuMemoryGate:
                 f"on node {node}, {leaks} after a wait of {RELEASE_S:g} s. "
                 f"The ranks restart, but may run out of memory. {remedy}"
             )
-            self._context.notes.add(spec.processes_on(index)[0], EventReason.LONG_PAUSE, text)
+            self._context.notes.add(spec.processes_on(index)[0], EventReason.NOTICE, text)
         self._tolerated_bytes = {index: gpu.size for index, gpu in gpus.items()} if leaks else {}
         # The first reading sets a GPU's baseline. Later ones only lower it.
         self._baseline_bytes |= {

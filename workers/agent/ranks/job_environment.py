@@ -128,7 +128,7 @@ class JobEnvironment:
             if value != self.job_variables[name]
         }
         for text in list(expansion.problems.values())[:MAX_VARIABLE_NOTES]:
-            self._note_once(rank, EventReason.VARIABLE_IGNORED, text)
+            self._note_once(rank, EventReason.MISCONFIGURED, text)
         if overrides:
             text = (
                 f"env.{min(overrides)} uses a secret or a variable of the rank, so each rank "

@@ -51,7 +51,7 @@ def open_ranks(
     """Start the threads that capture the ranks' output, and listen to the launcher."""
 
     def note_lost_output(rank: int, text: str) -> None:
-        context.notes.add(rank, EventReason.RECORD_INCOMPLETE, text)
+        context.notes.add(rank, EventReason.NOTICE, text)
 
     remote_logs = None
     if not context.storage.is_local:
@@ -271,7 +271,7 @@ class RankProcesses:
             report = self._ranks[number].report
             if report.first_step_at is None and not report.signaled_by_us:
                 self._uses_own_store = False  # so that we kill only one
-                self._context.notes.add(number, EventReason.COMPONENT_RESTARTED, text)
+                self._context.notes.add(number, EventReason.NOTICE, text)
                 send_signal(pid, signal.SIGKILL)
                 return
 
@@ -444,7 +444,7 @@ class RankProcesses:
             if rank.problem:
                 text = f"values of rank {number} were left out, because {rank.problem}. "
                 text += "Report steps and metrics only with `run.step`"
-                self._context.notes.add_once(number, EventReason.RECORD_INCOMPLETE, text)
+                self._context.notes.add_once(number, EventReason.NOTICE, text)
         return bool(new_notes)
 
     @property

@@ -252,13 +252,7 @@ def _apply_saved(group: Group, result: CheckpointSaved, now: float) -> GroupWith
     if any(known.url == record.url for known in group.inventory.checkpoints):
         return group, ()
     group = group.with_inventory(checkpoints=(*group.inventory.checkpoints, record)[-KEPT_RECORDS:])
-    summary = f"{record.bytes / 2**20:.1f} MiB in {record.write_seconds:.2f} s"
-    # Frozen arrays never change, so all checkpoints of the job share one copy.
-    if record.frozen_bytes:
-        frozen_mib = record.frozen_bytes / 2**20
-        summary += f". Of these, {frozen_mib:.1f} MiB are frozen and stored once per job"
-    text = f"step {record.step}: {summary}"
-    return group.with_event(now, EventReason.CHECKPOINT_COMMITTED, text), ()
+    return group, ()
 
 
 def _apply_read_back(group: Group, result: CheckpointVerified, now: float) -> GroupWithTasks:
@@ -278,7 +272,7 @@ def _apply_read_back(group: Group, result: CheckpointVerified, now: float) -> Gr
     elif drilled:
         group = group.with_event(
             now,
-            EventReason.CHECKPOINT_UNVERIFIED,
+            EventReason.STATE_UNUSABLE,
             f"a drill damaged {url}, but reading it back found no error",
         )
     if drilled:
@@ -296,7 +290,7 @@ def _apply_pruned(group: Group, result: CheckpointsPruned, now: float) -> Group:
         group = _add_event_once(
             group,
             now,
-            EventReason.RETENTION_FAILED,
+            EventReason.CHECKPOINT_FAILED,
             f"{problem}. KeepStep tries again after each checkpoint",
         )
     pruned = (*group.inventory.pruned, *result.urls)[-KEPT_RECORDS:]
@@ -334,13 +328,13 @@ def _apply_task_failure(group: Group, failed: TaskFailed, now: float) -> Group:
         case VerifyCheckpoint(url, drilled=True):
             return group.with_event(
                 now,
-                EventReason.CHECKPOINT_UNVERIFIED,
+                EventReason.STATE_UNUSABLE,
                 f"a drill damaged {url}, but reading it back failed: {failed.problem}",
             )
         case VerifyCheckpoint(url):
             return _with_checkpointing(group, read_back=url).with_event(
                 now,
-                EventReason.RETENTION_FAILED,
+                EventReason.CHECKPOINT_FAILED,
                 f"old checkpoints were not removed: {failed.problem}",
             )
         # This task only finds the arrays in which replicas differ. No checkpoint depends on it.
@@ -350,7 +344,7 @@ def _apply_task_failure(group: Group, failed: TaskFailed, now: float) -> Group:
             return _add_event_once(
                 group,
                 now,
-                EventReason.RETENTION_FAILED,
+                EventReason.CHECKPOINT_FAILED,
                 f"old checkpoints were not removed: {failed.problem}",
             )
 

@@ -130,7 +130,7 @@ def _find_absent_nodes(group: Group, observation: GroupObservation, now: float) 
     after AGENT_RETURN_S. If the attempt ends because of that node, it has waited already.
     """
     reason = group.ending.reason if group.ending else None
-    has_waited = reason in (Reason.NODE_LOST, Reason.PROCESSES_STUCK)
+    has_waited = reason is Reason.NODE_LOST
     gone = {agent.index for agent in list_gone_agents(group, observation, now)}
     absent = {}
     for agent in observation.agents:

@@ -257,7 +257,12 @@ def judge_unseen_files(files: Sequence[str], now: float) -> FailureVerdict:
         f"exist: {', '.join(files[:5])}"
     )
     return FailureVerdict(
-        FailureClass.INFRASTRUCTURE, FailureCause.FILES_UNSEEN, None, evidence, "files_unseen", now
+        FailureClass.INFRASTRUCTURE,
+        FailureCause.STORAGE_UNAVAILABLE,
+        None,
+        evidence,
+        "files_unseen",
+        now,
     )
 
 

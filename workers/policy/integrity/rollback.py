@@ -175,7 +175,7 @@ def record_rollback_target(group: Group, restore: RestoreOrder, now: float) -> G
             f"{restore.step} and repeats all its steps"
         )
     group = _amend_newest_rollback(group, good_step=restore.step)
-    group = group.with_event(now, EventReason.RESTORING, text)
+    group = group.with_event(now, EventReason.NOTICE, text)
     # Restart budgets refill when the job passes the highest step of its failures. Clear the steps
     # that are now abandoned, or the repeated steps would not count as progress.
     failures = tuple(

@@ -82,7 +82,7 @@ def _report_new_drains(group: Group, assignment: Assignment, now: float) -> Grou
             )
         else:
             text = f"the job will leave node {place.label}, because {assignment.vacate.why}"
-        group = group.with_event(now, EventReason.NODES_CHANGING, text)
+        group = group.with_event(now, EventReason.NODES_CHANGED, text)
     return group
 
 
@@ -191,10 +191,10 @@ def _retire_spares(
         problem = _find_spare_problem(group, spare, agent, now)
         if problem is not None:
             text = f"node {place.label} cannot stand in: {problem}. The job asks for another one"
-            group = shun_node(group, place, now).with_event(now, EventReason.NODES_CHANGING, text)
+            group = shun_node(group, place, now).with_event(now, EventReason.NODES_CHANGED, text)
         elif place.index in recalled:
             text = f"spare node {place.label} was cordoned, or another job needs it"
-            group = group.with_event(now, EventReason.NODES_CHANGING, text)
+            group = group.with_event(now, EventReason.NODES_CHANGED, text)
         must_go = problem is not None or place.index in group.membership.draining | recalled
         if must_go or _has_too_many_spares(group):
             others = tuple(other for other in group.membership.spares if other is not spare)

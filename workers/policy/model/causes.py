@@ -1,6 +1,6 @@
 """The causes that a coordinator gives to failures.
 
-Their values are stored, and appear in the API.
+Their values are stored. Rules need more of them than users do: see ``publish_cause``.
 """
 
 from __future__ import annotations
@@ -23,8 +23,6 @@ class FailureCause(StrEnum):
     INCOMPLETE = "incomplete"
     INTERNAL_ERROR = "internal_error"
     LOW_PROTECTION = "low_protection"
-    FILES_UNSEEN = "files_unseen"
-    OUTPUTS = "outputs"
     REPLICAS_DIFFER = "replicas_differ"
     HANG = "hang"
     HARDWARE = "hardware"
@@ -36,9 +34,27 @@ class FailureCause(StrEnum):
     CANNOT_PREPARE = "cannot_prepare"
     CANNOT_START = "cannot_start"
     CANNOT_RESIZE = "cannot_resize"
-    START_TIMEOUT = "start_timeout"
     LAUNCH_TIMEOUT = "launch_timeout"
 
 
 # One fault of a GPU or its network may show as any of these.
 OUTAGE_CAUSES = (FailureCause.HARDWARE, FailureCause.NETWORK, FailureCause.HANG)
+
+_PUBLISHED: dict[str, FailureCause] = {
+    FailureCause.EARLY_EXIT: FailureCause.EXIT_CODE,
+    FailureCause.INCOMPLETE: FailureCause.EXIT_CODE,
+    FailureCause.CANNOT_RESIZE: FailureCause.EXCEPTION,
+    FailureCause.SICK_NODE: FailureCause.HARDWARE,
+    FailureCause.AGENT_LOST: FailureCause.NODE_LOST,
+    FailureCause.LAUNCHER_LOST: FailureCause.NODE_LOST,
+    FailureCause.STALE_STATE: FailureCause.CANNOT_START,
+    FailureCause.LOW_PROTECTION: FailureCause.CANNOT_START,
+    FailureCause.CANNOT_PREPARE: FailureCause.CANNOT_START,
+    FailureCause.LAUNCH_TIMEOUT: FailureCause.CANNOT_START,
+}
+PUBLIC_CAUSES = tuple(cause for cause in FailureCause if cause not in _PUBLISHED)
+
+
+def publish_cause(cause: str) -> str:
+    """Return the cause that users and their programs see."""
+    return str(_PUBLISHED.get(cause, cause))

@@ -20,6 +20,7 @@ class Ending:
     save: bool = True  # the newest state in memory has yet to be written to storage
     unsaved: str | None = None  # why that has failed
     ended_at: float | None = None  # when the last rank ended, Unix seconds
+    has_stuck_ranks: bool = False  # a node has not stopped them in time, so no save waits for it
 
 
 @dataclass(frozen=True)

@@ -53,7 +53,7 @@ WAITS_FOR_DISK = "D"  # in /proc
 USER_REASONS = {FailureCause.INCOMPLETE: Reason.INCOMPLETE}
 # A restart would only repeat these, so they end the job whatever its budgets are.
 FINAL_REASONS = {
-    FailureCause.LOW_PROTECTION: Reason.PROTECTION_TOO_LOW,
+    FailureCause.LOW_PROTECTION: Reason.USER_ERROR,
     FailureCause.INTERNAL_ERROR: Reason.INTERNAL_ERROR,
 }
 STALLS: dict[str, str] = {
@@ -389,7 +389,7 @@ def _check_budget(group: Group, verdict: FailureVerdict) -> RestartRefusal | Non
     # Without known steps, equal failures do not prove that the job stands still.
     if same_count >= rule.max_same_failures and _knows_progress(group, verdict):
         return RestartRefusal(
-            Reason.NO_PROGRESS,
+            Reason.BUDGET_SPENT,
             f"the same failure occurred {same_count} times in a row without a new "
             f"step{rule.remedy(spec)}",
         )
@@ -457,7 +457,7 @@ def _blame_script(group: Group, verdict: FailureVerdict) -> RestartRefusal | Non
         and same_count > BUDGET_BY_CLASS[verdict.kind].max_same_failures
     ):
         return RestartRefusal(
-            Reason.NO_PROGRESS,
+            Reason.BUDGET_SPENT,
             f"the same failure occurred {same_count} times in a row without a new step, "
             "also in a new attempt",
         )
@@ -467,7 +467,7 @@ def _blame_script(group: Group, verdict: FailureVerdict) -> RestartRefusal | Non
     similar_count = kinds.count((verdict.kind, verdict.cause))
     if similar_count > max(CRASH_BUDGET, group.spec.restart.max_infrastructure) + 1:
         return RestartRefusal(
-            Reason.NO_PROGRESS, f"such a failure occurred {similar_count} times without a new step"
+            Reason.BUDGET_SPENT, f"such a failure occurred {similar_count} times without a new step"
         )
     return None
 

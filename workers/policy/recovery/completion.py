@@ -89,7 +89,7 @@ def _store_outputs(
         cause = FailureCause.INCOMPLETE
         what = "the job is incomplete"
     else:
-        cause = FailureCause.OUTPUTS
+        cause = FailureCause.STORAGE_UNAVAILABLE
         what = "its outputs were not stored"
     evidence = f"all ranks exited with code 0, but {what}: {result.problem}"
     verdict = FailureVerdict(

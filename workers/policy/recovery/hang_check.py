@@ -38,7 +38,7 @@ AGAIN_S = 10.0
 SELDOM_S = 60.0
 STACKS_S = 6.0  # after the time limit, wait this long for the stacks of all ranks
 LOST_S = 30.0  # request stacks again after this long without an answer
-MIN_PAUSE_S = 10.0  # shorter pauses cause no event
+MIN_PAUSE_S = 60.0  # shorter pauses cause no event
 KEPT_PAUSES = 50
 AFTER_DEADLINE_S = 0.05  # look again this long after a deadline, so that it has surely passed
 

@@ -114,7 +114,7 @@ def start_timeout_verdict(group: Group, now: float) -> FailureVerdict:
     )
     return FailureVerdict(
         FailureClass.INFRASTRUCTURE,
-        FailureCause.START_TIMEOUT,
+        FailureCause.CANNOT_START,
         rank=None,
         evidence=evidence,
         signature="start_timeout",
@@ -308,7 +308,7 @@ def handle_unready_nodes(
             now,
             verdict,
             blamed_node,
-            _REASON_BY_START_FAILURE[verdict.cause],
+            Reason.CANNOT_START,
             verdict.evidence,
         )
     # The code is at fault, so the job fails.
@@ -322,13 +322,6 @@ def handle_unready_nodes(
     group = put_incident(group, incident).with_event(now, EventReason.FAILURE, incident.message)
     reason = FINAL_REASONS.get(verdict.cause, Reason.USER_ERROR)
     return Stop(group, Ending(Outcome.FAILED, reason, verdict.evidence))
-
-
-_REASON_BY_START_FAILURE = {
-    FailureCause.CANNOT_START: Reason.CANNOT_START,
-    FailureCause.CANNOT_PREPARE: Reason.CANNOT_START,
-    FailureCause.START_TIMEOUT: Reason.START_TIMEOUT,
-}
 
 
 def lose_with_incident(

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from keepstep.protocol.reasons import Reason
-from workers.contract.messages import FailureClass
+from workers.contract.messages import FailureClass, Outcome
 from workers.policy.endings import lose_attempt
 from workers.policy.membership.lost_nodes import find_lost_nodes, list_link_failures
 from workers.policy.model.actions import StopRanks
@@ -19,7 +19,7 @@ from workers.policy.model.observation import (
     list_gone_agents,
     list_lost_agents,
 )
-from workers.policy.model.states import Gathering, Need
+from workers.policy.model.states import Ending, Gathering, Need
 from workers.policy.recovery.node_shutdowns import would_strand_files
 from workers.policy.recovery.on_failure import (
     format_node_names,
@@ -56,7 +56,7 @@ def have_reachable_nodes_stopped(group: Group, observation: GroupObservation, no
     reachable = (
         agent for agent in observation.agents if agent.status and agent.index not in silent
     )
-    has_waited = group.ending is not None and group.ending.reason is Reason.PROCESSES_STUCK
+    has_waited = group.ending is not None and group.ending.has_stuck_ranks
     is_late = has_waited or now - group.state.since > STOP_LIMIT_S
     return is_late or all(is_fenced(group, agent) for agent in reachable)
 
@@ -67,7 +67,8 @@ def give_up_stopping(group: Group, observation: GroupObservation, now: float) ->
         return _give_up_on_agent(group, observation, now)
     names = format_node_names(group, list_unfenced_agents(group, observation, now))
     text = f"these nodes did not stop their ranks within {STOP_LIMIT_S:.0f} s: {names}"
-    return lose_attempt(group, Reason.PROCESSES_STUCK, text)
+    lost = lose_attempt(group, Reason.NODE_LOST, text)
+    return replace(lost, ending=Ending(Outcome.LOST, Reason.NODE_LOST, text, has_stuck_ranks=True))
 
 
 def _give_up_on_agent(group: Group, observation: GroupObservation, now: float) -> Stop | None:
@@ -108,7 +109,7 @@ def await_agents(group: Group, observation: GroupObservation, now: float) -> Tra
         return wait_for(group, observation, Need.AGENTS, now)
     names = format_node_names(group, silent)
     text = f"KeepStep's agents on these nodes did not respond within {PLACING_S:.0f} s: {names}"
-    return lose_attempt(group, Reason.START_TIMEOUT, text)
+    return lose_attempt(group, Reason.CANNOT_START, text)
 
 
 def await_cleanup(group: Group, observation: GroupObservation, now: float) -> Transition | None:

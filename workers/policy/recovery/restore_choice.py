@@ -94,7 +94,7 @@ def _locate_state(group: Group, observation: GroupObservation, now: float) -> Re
         return _launch_from(group, observation, now, newest_in_memory)
     # Reading the catalog may also show that we must not use the folder, or that the job has ended.
     if observation.folder_refusal is not None:
-        return _fail(group, Reason.STORAGE_REFUSED, observation.folder_refusal)
+        return _fail(group, Reason.CANNOT_START, observation.folder_refusal)
     ended = observation.run_ended
     if ended is not None:
         text = (
@@ -208,9 +208,9 @@ def _handle_rejection(
     assert entry.problem is not None
     why = f"step {entry.step} at {entry.url}: {entry.problem}"
     if entry.problem.why is RestoreRejection.UNSUITED:
-        return _fail(group, Reason.UNSUITED_CHECKPOINT, why)
+        return _fail(group, Reason.NO_VALID_CHECKPOINT, why)
     if entry.problem.why is RestoreRejection.NO_ROOM:
-        return lose_attempt(group, Reason.NO_ROOM_FOR_CHECKPOINT, why)
+        return lose_attempt(group, Reason.CANNOT_START, why)
     # Storage cannot read it. Tell the user once, and count STORAGE_S from now.
     assert isinstance(group.state, Restoring)
     unreadable_since = group.state.unreadable_since
@@ -294,7 +294,7 @@ def _launch_from(
     group = count_lost_steps(group, restore)
     # After a failure, the event of the recovery says where training has continued.
     if group.recovery is None and not group.has_never_trained:
-        group = group.with_event(now, EventReason.RESTORING, _describe_move(group, restore))
+        group = group.with_event(now, EventReason.NODES_CHANGED, _describe_move(group, restore))
     group = replace(
         group,
         # The job has claimed its folder in storage by now, as part of listing the checkpoints.

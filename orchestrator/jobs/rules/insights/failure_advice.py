@@ -8,8 +8,7 @@ from orchestrator.jobs.model.states import JobState
 from workers.contract.messages import FailureClass
 
 # NON_FINITE gets no advice: its message has a better command, with the step to go back to.
-USER_REASONS = (Reason.USER_ERROR, Reason.INCOMPLETE, Reason.PROTECTION_TOO_LOW)
-REPEATED_FAILURE_REASONS = (Reason.NO_PROGRESS, Reason.BUDGET_SPENT)
+USER_REASONS = (Reason.USER_ERROR, Reason.INCOMPLETE)
 USER_CLASSES = (FailureClass.USER, FailureClass.OUT_OF_MEMORY)
 
 
@@ -36,6 +35,6 @@ def advise_after_failure(job: Job) -> str | None:
 
 def _is_user_error(job: Job) -> bool:
     """Return whether the job failed by its own fault. After many failures, the last one decides."""
-    if job.reason in REPEATED_FAILURE_REASONS and job.failures:
+    if job.reason == Reason.BUDGET_SPENT and job.failures:
         return job.failures[-1].kind in USER_CLASSES
     return job.reason in USER_REASONS

@@ -114,7 +114,7 @@ def _avoid_node(decision: JobDecision, history: NodeHistory, node: AvoidedNode) 
     trouble = TROUBLE_MESSAGES[node.trouble].format(node=place.label)
     when = "as soon as" if _moves_without_loss(decision.job) else "at its next failure, if"
     decision.add_event(
-        EventReason.NODES_CHANGING,
+        EventReason.NODES_CHANGED,
         f"{trouble}. The job tries another node {when} one is free, and trains on until then",
     )
     return replace(history, avoided_nodes=(*avoided, node))

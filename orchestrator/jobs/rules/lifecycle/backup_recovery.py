@@ -67,7 +67,7 @@ def catch_up_job(
     if job.state not in (JobState.SUSPENDED, JobState.CANCELLING):
         decision.set_job_state(
             JobState.PENDING,
-            Reason.RESUMED,
+            Reason.QUEUED,
             "waiting for nodes after `keepstep db restore`; "
             "it continues from its newest checkpoint",
         )

@@ -38,7 +38,7 @@ def cancel_by_removal(job: Job, cluster: ClusterView, now: float) -> JobUpdate:
             return decision.build_update()
         is_gone = key in cluster.removed_groups and absence is not None
         if not is_gone or job.state is not JobState.CANCELLING:
-            decision.set_job_state(JobState.CANCELLING, Reason.CANCEL_REQUESTED, message)
+            decision.set_job_state(JobState.CANCELLING, Reason.STOPPING, message)
             decision.set_attempt_state(AttemptState.REMOVING, ended_at=attempt.ended_at or now)
             decision.add_action(RemoveGroup(*key))
             return decision.build_update()

@@ -44,7 +44,7 @@ def decide_chained_job(job: Job, parents: Mapping[str, AwaitedJob], now: float) 
             "Submit it again after another job"
         )
         cancelled = replace(
-            job, state=JobState.CANCELLED, reason=Reason.PARENT_ENDED, message=text, ended_at=now
+            job, state=JobState.CANCELLED, reason=Reason.CANCELLED, message=text, ended_at=now
         )
         return _build_update(job, cancelled, now)
     unmet = [condition for condition in awaited if not parents[condition.job].state.final]
@@ -57,7 +57,7 @@ def decide_chained_job(job: Job, parents: Mapping[str, AwaitedJob], now: float) 
         released = replace(
             job,
             awaits=awaits,
-            reason=Reason.SUBMITTED,
+            reason=Reason.QUEUED,
             message=text,
             resumed_at=now,
             waits=waits,

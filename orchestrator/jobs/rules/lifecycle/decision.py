@@ -29,7 +29,7 @@ from orchestrator.jobs.model.stops import Stop
 from orchestrator.jobs.rules.lifecycle.group_spec import StorageLayout
 from workers.contract.messages import CheckpointCheck, CheckpointRecord, GroupReport, Incident
 
-_ON_THE_WAY = (Reason.PLACED, Reason.PREPARING, Reason.WARMING, Reason.LAUNCHED, Reason.TRAINING)
+_ON_THE_WAY = (Reason.RECOVERING, Reason.STARTING, Reason.PREPARING, Reason.TRAINING)
 
 
 @dataclass(frozen=True)
@@ -71,8 +71,7 @@ class JobDecision:
         self.imposed = imposed
         self._attempt = attempt
         self.reported_texts: list[str] = []
-        # An ended attempt's message came from the job's own processes, unless the server ended it.
-        if attempt and attempt.outcome and attempt.reason != Reason.GROUP_LOST:
+        if attempt and attempt.outcome:
             self.reported_texts.append(attempt.message)
         self._deadlines: list[float] = []
         self._events: list[JobEvent] = []
@@ -114,11 +113,8 @@ class JobDecision:
 
     def _is_recovery_step(self, reason: Reason | str) -> bool:
         """Return whether the events of a failure, a move or a wait already cover this change."""
-        if reason in (Reason.RECOVERING, Reason.GROUP_LOST):
-            return True
-        old = self._old_job
-        is_starting = reason in _ON_THE_WAY
-        return is_starting and (old.reason == Reason.RECOVERING or bool(old.open_incidents))
+        is_recovering = self._old_job.reason == Reason.RECOVERING or self._old_job.open_incidents
+        return reason in _ON_THE_WAY if is_recovering else reason == Reason.RECOVERING
 
     def set_attempt_state(self, state: AttemptState, **facts: Any) -> None:
         """Set the attempt's state, which may stay the same, and its other fields in ``facts``."""

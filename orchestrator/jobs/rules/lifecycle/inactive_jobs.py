@@ -69,7 +69,7 @@ def place_job(
     origin = f", from the checkpoint of step {job.stored_step}" if job.stored_step else ""
     decision.set_job_state(
         JobState.STARTING,
-        Reason.PLACED,
+        Reason.STARTING,
         f"starting on {names}{origin}",
         attempt=new_attempt.number,
     )
@@ -102,10 +102,10 @@ def wait_for_stray_group(job: Job, attempt: Attempt | None, problem: str, now: f
     """Keep the job waiting until a stray group of it is removed."""
     decision = JobDecision(job, attempt, now)
     text = (
-        f"an earlier attempt could not be removed yet: {problem}; "
+        f"its earlier processes could not be ended yet: {problem}; "
         "the job waits, and KeepStep tries again"
     )
-    decision.set_job_state(job.state, Reason.NOT_REMOVED, text)
+    decision.set_job_state(job.state, Reason.NEEDS_ACTION, text)
     return decision.build_update()
 
 
@@ -115,17 +115,19 @@ def requeue_job(decision: JobDecision) -> None:
     Either it had fewer nodes than its script turned out to need, or it was preempted. The job keeps
     its age in the queue. ``suspended_at`` stops the clock of its run limit.
     """
-    if decision.attempt.reason == Reason.TOO_FEW_NODES:
+    if decision.attempt.reason == Reason.WAITING_FOR_NODES:
         # Tell the scheduler never to start this job on fewer than all of its nodes.
         decision.update_job(scheduling=replace(decision.job.scheduling, elastic=False))
+        reason = Reason.QUEUED
         text = f"{decision.attempt.message}. It starts again when all nodes are free"
     else:
+        reason = Reason.PREEMPTED
         text = (
             f"preempted, because {decision.attempt.message}; {describe_resume_point(decision.job)}"
         )
     decision.set_job_state(
         JobState.PENDING,
-        decision.attempt.reason,
+        reason,
         text,
         suspended_at=min(decision.now, decision.attempt.ended_at or decision.now),
     )
@@ -134,7 +136,7 @@ def requeue_job(decision: JobDecision) -> None:
 def resume_job(decision: JobDecision, text: str) -> None:
     close_suspension(decision)
     decision.set_job_state(
-        JobState.PENDING, Reason.RESUMED, text, stop=None, resumed_at=decision.now
+        JobState.PENDING, Reason.QUEUED, text, stop=None, resumed_at=decision.now
     )
 
 

@@ -18,7 +18,6 @@ from keepstep.protocol.report import Source
 from orchestrator.jobs.model.actions import RemoveGroup
 from orchestrator.jobs.model.entities import Attempt, Job
 from orchestrator.jobs.model.states import AttemptState, JobState
-from orchestrator.jobs.rules.insights.failure_advice import REPEATED_FAILURE_REASONS
 from orchestrator.jobs.rules.lifecycle.decision import JobDecision
 from orchestrator.jobs.rules.lifecycle.reports import merge_open_incidents
 from orchestrator.jobs.rules.lifecycle.unsaved_work import unsaved_remark, unsaved_steps
@@ -33,12 +32,18 @@ from workers.contract.messages import (
     Outcome,
 )
 from workers.policy.diagnosis.incidents import with_lost_steps
+from workers.policy.model.causes import FailureCause
 from workers.policy.recovery.budget import BUDGET_BY_CLASS, count_spent, trim_failures
 
-# The coordinator ends these attempts itself.
-REQUEUED = (Reason.PREEMPTED, Reason.TOO_FEW_NODES)
+# The coordinator ends these attempts itself: to make room, or because they have too few nodes.
+REQUEUED = (Reason.PREEMPTED, Reason.WAITING_FOR_NODES)
 # Such ends do not count as lack of progress.
-ON_PURPOSE = (Reason.TAKEN_DOWN, Reason.SUSPEND_REQUESTED, *REQUEUED)
+ON_PURPOSE = (Reason.TAKEN_DOWN, Reason.STOPPING, *REQUEUED)
+CAUSE_OF_LOSS = {
+    Reason.CANNOT_START: FailureCause.CANNOT_START,
+    Reason.STORAGE_UNAVAILABLE: FailureCause.STORAGE_UNAVAILABLE,
+    Reason.INTERNAL_ERROR: FailureCause.INTERNAL_ERROR,
+}
 MIN_RELAUNCHES = 3  # without a pause, because other nodes may work
 FIRST_PAUSE_S = 5.0
 LONGEST_PAUSE_S = 900.0
@@ -83,7 +88,7 @@ def lose_attempt(
     job = decision.job
     decision.update_job(stalled=0 if has_made_progress(job, decision.attempt) else job.stalled + 1)
     if job.stop is None:  # otherwise it will not recover, and keeps its state
-        decision.set_job_state(JobState.RECOVERING, Reason.GROUP_LOST, message)
+        decision.set_job_state(JobState.RECOVERING, Reason.RECOVERING, message)
     decision.add_action(RemoveGroup(decision.job.id, decision.attempt.number))
 
 
@@ -111,7 +116,7 @@ def relaunch_delay_s(job: Job, attempt: Attempt, now: float) -> float:
     ``MIN_RELAUNCHES`` need none, unless the budget is spent or the ranks have kept failing.
     """
     used, limit = count_budget_use(job, now)[FailureClass.INFRASTRUCTURE]
-    has_tried_often = used > limit or attempt.reason in REPEATED_FAILURE_REASONS
+    has_tried_often = used > limit or attempt.reason == Reason.BUDGET_SPENT
     doublings = job.stalled if has_tried_often else job.stalled - MIN_RELAUNCHES - 1
     if doublings < 0:
         return 0.0
@@ -126,13 +131,15 @@ def relaunch_job(decision: JobDecision) -> None:
     pause_s = relaunch_delay_s(job, attempt, decision.now)
     if not pause_s:
         decision.set_job_state(
-            JobState.PENDING, Reason.GROUP_LOST, f"waiting for nodes: {attempt.message}"
+            JobState.PENDING, Reason.RECOVERING, f"waiting for nodes: {attempt.message}"
         )
     elif job.spec.trial is not None:
         text = (
             f"{attempt.message}; a trial does not wait for a repair{unsaved_remark(job, attempt)}"
         )
-        decision.set_job_state(JobState.FAILED, Reason.NO_PROGRESS, text, ended_at=attempt.ended_at)
+        decision.set_job_state(
+            JobState.FAILED, Reason.BUDGET_SPENT, text, ended_at=attempt.ended_at
+        )
     else:
         retry_at = decision.now + pause_s
         when = f"{datetime.fromtimestamp(retry_at, UTC):%b %-d at %H:%M:%S} UTC"
@@ -142,11 +149,11 @@ def relaunch_job(decision: JobDecision) -> None:
         )
         decision.set_job_state(
             JobState.PENDING,
-            Reason.GROUP_LOST,
+            Reason.RECOVERING,
             text,
             scheduling=replace(job.scheduling, retry_at=retry_at),
         )
-        decision.add_event(Reason.GROUP_LOST, text)
+        decision.add_event(Reason.RECOVERING, text)
         decision.decide_again_at(retry_at)
 
 
@@ -185,7 +192,7 @@ def has_made_progress(job: Job, attempt: Attempt) -> bool:
     If the script reports no steps, having run counts, unless it kept failing.
     """
     if job.best_step is None:
-        return attempt.started_at is not None and attempt.reason not in REPEATED_FAILURE_REASONS
+        return attempt.started_at is not None and attempt.reason != Reason.BUDGET_SPENT
     return attempt.prior_best_step is None or job.best_step > attempt.prior_best_step
 
 
@@ -205,7 +212,7 @@ def _build_incident(decision: JobDecision, reason: Reason, message: str, at: flo
             [decision.attempt.generation, decision.attempt.first_generation, *next_generations]
         ),
         at=at,
-        cause=reason.name.lower(),
+        cause=CAUSE_OF_LOSS.get(reason, FailureCause.NODE_LOST).value,
         kind=FailureClass.INFRASTRUCTURE,
         evidence=message,
         action=FollowUp.RELAUNCH,
@@ -245,10 +252,9 @@ def record_loss_while_leaving(decision: JobDecision, report: GroupReport | None)
         return
     places = decision.attempt.nodes
     names = ", ".join(place.label for place in places if place.index in lost_indexes)
-    reason = Reason.NODE_LOST if lost_indexes else Reason.GROUP_LOST
-    what = f"node {names}" if lost_indexes else "the group"
+    what = f"node {names}" if lost_indexes else "KeepStep's process that leads the job"
     text = f"{what} was lost while the job saved its state to leave its nodes"
-    incident = _build_incident(decision, reason, text, decision.now)
+    incident = _build_incident(decision, Reason.NODE_LOST, text, decision.now)
     # Count the steps since the newest checkpoint as lost. Without a report, leave that open,
     # because the next attempt may find an unreported checkpoint.
     if report is not None:

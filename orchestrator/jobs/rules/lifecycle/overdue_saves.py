@@ -57,9 +57,7 @@ def watch_saving(
         decision.reported_texts.append(lag.cause)
         decision.add_event(EventReason.SAVING_OVERDUE, _describe_overdue(job, lag))
     elif lag.overdue_since is None and old.overdue_since is not None:
-        decision.add_event(
-            EventReason.SAVING_RESUMED, "the job saves its state again. You need not act"
-        )
+        decision.add_event(EventReason.NOTICE, "the job saves its state again. You need not act")
     decision.update_job(save_lag=lag)
 
 

@@ -55,7 +55,7 @@ def record_report_problem(decision: JobDecision, problem: str) -> None:
     intake = decision.attempt.intake
     if problem not in intake.problems and len(intake.problems) < MAX_PROBLEMS:
         decision.add_event(
-            EventReason.RECORD_INCOMPLETE,
+            EventReason.NOTICE,
             f"KeepStep left out invalid data from a report of attempt {decision.attempt.number}: "
             f"{problem}",
         )
@@ -283,7 +283,7 @@ def _record_news(decision: JobDecision, report: GroupReport, events: list[GroupE
     missed = _count_missed_events(events, attempt.events_seen)
     if missed > 0:
         decision.add_event(
-            EventReason.RECORD_INCOMPLETE,
+            EventReason.NOTICE,
             f"{missed} events of attempt {report.attempt} are lost: "
             "its coordinator keeps only the newest",
         )

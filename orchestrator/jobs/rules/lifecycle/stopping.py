@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
 
-from keepstep.protocol.reasons import EventReason, Reason
+from keepstep.protocol.reasons import Reason
 from orchestrator.accounts.model.projects import Project
 from orchestrator.jobs.model.actions import AssignGroup, JobUpdate, RemoveGroup
 from orchestrator.jobs.model.entities import Attempt, GroupPresence, Job
@@ -137,7 +137,7 @@ def _end_group(decision: JobDecision, group: ObservedGroup, stop: Stop) -> None:
         begin_removal(decision, reason=reason, message=text)
     elif left_s <= 0:
         text = f"its group did not end within {limit_s:g} s"
-        decision.add_event(EventReason.ENDING, f"{text}; KeepStep removes it")
+        decision.add_event(Reason.STOPPING, f"{text}; KeepStep removes it")
         begin_removal(decision, reason=reason, message=text)
     else:
         spec = build_group_spec(decision.job, decision.attempt, group.layout)

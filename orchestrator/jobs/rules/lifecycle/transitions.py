@@ -64,10 +64,10 @@ START_MARGIN_S = 60.0  # lets the coordinator report a slow start first
 
 # The job's state in each phase of its group, and the message if the coordinator gives none.
 STATE_OF_PHASE: dict[GroupPhase, tuple[JobState, Reason, str] | None] = {
-    GroupPhase.PLACING: (JobState.STARTING, Reason.PLACED, "starting its agents"),
+    GroupPhase.PLACING: (JobState.STARTING, Reason.STARTING, "starting its agents"),
     GroupPhase.PREPARING: (JobState.STARTING, Reason.PREPARING, "preparing its nodes"),
-    GroupPhase.WARMING: (JobState.STARTING, Reason.WARMING, "importing the framework"),
-    GroupPhase.STARTING: (JobState.STARTING, Reason.LAUNCHED, "starting its ranks"),
+    GroupPhase.WARMING: (JobState.STARTING, Reason.STARTING, "importing the framework"),
+    GroupPhase.STARTING: (JobState.STARTING, Reason.STARTING, "starting its ranks"),
     GroupPhase.RUNNING: (JobState.RUNNING, Reason.TRAINING, "training"),
     GroupPhase.RECOVERING: (JobState.RECOVERING, Reason.RECOVERING, "restarting its ranks"),
     GroupPhase.ENDING: None,  # the state stays until the outcome is known
@@ -235,7 +235,7 @@ def _handle_absence(decision: JobDecision, group: ObservedGroup) -> bool:
     if decision.have_ranks_expired(group.view):
         lose_attempt(
             decision,
-            Reason.GROUP_LOST,
+            Reason.NODE_LOST,
             ABSENCE_MESSAGES[absence.missing],
             decision.now - absence.for_s,
         )
@@ -276,7 +276,7 @@ def _handle_start_timeout(decision: JobDecision, group: ObservedGroup) -> bool:
     detail = f": {group.report.message}" if group.report is not None else ""
     lose_attempt(
         decision,
-        Reason.START_TIMEOUT,
+        Reason.CANNOT_START,
         f"the group was not ready within timeouts.start_s = {start_s:g} s{detail}",
         decision.now,
     )
@@ -374,7 +374,7 @@ def _handle_removal(
     )
     if is_newly_cancelled:
         decision.set_job_state(
-            JobState.CANCELLING, Reason.CANCEL_REQUESTED, "cancelled on request; removing its group"
+            JobState.CANCELLING, Reason.STOPPING, "cancelled on request; removing its group"
         )
     elif (
         out_of_reach
@@ -384,11 +384,8 @@ def _handle_removal(
     ):
         # Everything reachable is removed. The rest ends on its own, and is removed again once it
         # must have ended.
-        _explain_slow_removal(
-            decision,
-            "lost a node; if the node is only disconnected, "
-            "its ranks end on their own within seconds",
-        )
+        text = "lost a node. If it is only disconnected, its ranks end by themselves within seconds"
+        _explain_slow_removal(decision, Reason.UNREACHABLE, text)
         return
     elif removed and view.presence is GroupPresence.ABSENT:
         decision.set_attempt_state(AttemptState.ENDED)
@@ -398,16 +395,15 @@ def _handle_removal(
             _settle_after_removal(decision)
         return
     elif problem is not None:
-        _explain_slow_removal(decision, f"cannot be removed yet: {problem}; KeepStep tries again")
+        text = f"its processes cannot be ended yet: {problem}. KeepStep tries again"
+        _explain_slow_removal(decision, Reason.NEEDS_ACTION, text)
     decision.add_action(RemoveGroup(job.id, attempt.number))
 
 
-def _explain_slow_removal(decision: JobDecision, why: str) -> None:
+def _explain_slow_removal(decision: JobDecision, reason: Reason, text: str) -> None:
     """Explain the delay. The job's state stays, because ranks may still be running."""
     if not decision.job.state.final:
-        decision.set_job_state(
-            decision.job.state, Reason.NOT_REMOVED, f"attempt {decision.attempt.number} {why}"
-        )
+        decision.set_job_state(decision.job.state, reason, text)
 
 
 def _settle_after_removal(decision: JobDecision) -> None:
@@ -452,11 +448,11 @@ def _set_next_state(decision: JobDecision) -> None:
         )
     elif job.spec.trial and attempt.reason == Reason.NEEDS_ACTION:  # its study would wait forever
         decision.set_job_state(
-            JobState.FAILED, Reason.NO_PROGRESS, attempt.message, ended_at=attempt.ended_at
+            JobState.FAILED, Reason.BUDGET_SPENT, attempt.message, ended_at=attempt.ended_at
         )
     elif job.stop is not None:
         complete_stop(decision, job.stop)
-    elif attempt.reason == Reason.SUSPEND_REQUESTED:
+    elif attempt.reason == Reason.STOPPING:
         resume_job(decision, "resumed while it was being suspended; waiting for nodes")
     elif attempt.reason in REQUEUED:
         requeue_job(decision)

@@ -23,7 +23,7 @@ from tests.api.conftest import Running
 
 def test_submit_get_list_cancel(server: Running) -> None:
     job = server.submit(name="first", labels={"team": "vision"}, priority=70, resources={"nodes": 2, "processes_per_node": 3})
-    assert (job["state"], job["reason"], job["world_size"], job["priority"]) == ("PENDING", "Submitted", 6, 70)
+    assert (job["state"], job["reason"], job["world_size"], job["priority"]) == ("PENDING", "Queued", 6, 70)
     assert job["budgets"]["infrastructure"] == {"used": 0, "limit": 20}
     assert job["created_at"].endswith("Z")
     assert server.http.get(f"/api/v1/jobs/{job['id']}").json() == job
@@ -37,7 +37,7 @@ def test_submit_get_list_cancel(server: Running) -> None:
     server.control.reconciler.once()
     assert server.http.get("/api/v1/jobs/first").json()["state"] == "CANCELLED"
     events = server.http.get("/api/v1/jobs/first/events").json()["items"]
-    assert (events[0]["reason"], events[-1]["reason"]) == ("Submitted", "Cancelled")
+    assert (events[0]["reason"], events[-1]["reason"]) == ("Queued", "Cancelled")
     assert len({event["id"] for event in events}) == len(events)
 
 
@@ -73,7 +73,7 @@ def test_suspend_and_resume(server: Running) -> None:
         assert server.http.post(f"{path}/resume").status_code == 200
     server.control.reconciler.once()
     back = server.http.get(path).json()
-    assert (back["state"], back["reason"], back["suspended_at"]) == ("PENDING", "Resumed", None)
+    assert (back["state"], back["reason"], back["suspended_at"]) == ("PENDING", "Queued", None)
     server.http.post(f"{path}/cancel")
     for verb, code in (("suspend", "job_is_cancelling"), ("resume", "job_is_cancelling")):
         refused = server.http.post(f"{path}/{verb}")

@@ -39,7 +39,7 @@ def test_a_trainer_goes_on_if_the_iterator_of_torchdata_does_not_fit(warm_traine
 
 def test_a_prepared_loader_refuses_a_resize(warm_trainers: Warm, shm: Path, tmp_path: Path) -> None:
     warm_trainers.run(shm, 1, "train_streams.py 2 accelerate elastic", [0], CWD=str(tmp_path))
-    assert "data is a DataLoaderShard" in note_texts(shm, "ResizeRefused")
+    assert "data is a DataLoaderShard" in note_texts(shm, "Misconfigured")
 
 
 def test_lightning_does_not_use_up_the_first_batch_of_a_stream(warm_trainers: Warm, shm: Path, tmp_path: Path) -> None:

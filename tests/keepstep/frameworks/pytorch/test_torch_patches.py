@@ -36,13 +36,13 @@ def test_patches_that_do_not_fit_only_warn(shm: Path, tmp_path: Path) -> None:
     with closing(Warm(tmp_path, PYTHONPATH=str(site), KEEPSTEP_BACKGROUND_MB="0")) as launcher:
         broken_and_uninterrupted(launcher, shm, 2, 6, "train_patched.py STEPS", {3: 3})
         launcher.run(shm, 2, "train_patched.py 6", [0, 0], KEEPSTEP_TRIAL=trial)
-    assert set(re.findall(r"its patch (\S+) failed with PatchMismatch", note_texts(shm, "UntestedVersion"))) == names
+    assert set(re.findall(r"its patch (\S+) failed with PatchMismatch", note_texts(shm, "Misconfigured"))) == names
 
 
 @pytest.mark.exhaustive
 def test_all_optional_patches_can_be_turned_off(warm: Warm, shm: Path) -> None:
     broken_and_uninterrupted(warm, shm, 2, 6, "train_patched.py STEPS", {3: 3}, KEEPSTEP_OPTIONAL_PATCHES="0", KEEPSTEP_BACKGROUND_MB="0")
-    assert not note_texts(shm, "UntestedVersion")
+    assert not note_texts(shm, "Misconfigured")
 
 
 OTHER_SIGNATURE = """
@@ -59,7 +59,7 @@ c10d.init_process_group("gloo")
 def test_a_lost_guard_is_reported(warm: Warm, shm: Path, tmp_path: Path) -> None:
     (script := tmp_path / "other.py").write_text(OTHER_SIGNATURE)
     warm.run(shm, 1, str(script), [0])
-    assert "cannot keep other users from connecting" in note_texts(shm, "UntestedVersion")
+    assert "cannot keep other users from connecting" in note_texts(shm, "Misconfigured")
 
 
 JOIN_TWICE = """

@@ -111,7 +111,7 @@ def test_a_variable_that_an_installed_package_sets_takes_effect(
         ("sys.argv.append('--more'); load()", "False None", ["ColdStart"]),
         ("sys.path.append('vendored'); sys.path.insert(0, 'empty'); load()", "True None", []),
         ("sys.path.insert(0, 'vendored'); load()", "False vendored", ["ColdStart"]),
-        (f"{JOIN}; settings.put('PEFT_HOME'); load()", "True None", ["VariableIgnored"]),
+        (f"{JOIN}; settings.put('PEFT_HOME'); load()", "True None", ["Misconfigured"]),
     ]:
         known = read_notes(launcher.shm, ())
         code, output = launcher.run(case)

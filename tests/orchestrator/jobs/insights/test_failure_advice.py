@@ -15,7 +15,7 @@ WITH_CODE = spec(bundle="0" * 64)
 
 
 def repeated(kind: FailureClass) -> dict[str, Any]:
-    return {"reason": "NoProgress", "failures": (Failure(0.0, kind, "cause", "signature", 1),)}
+    return {"reason": "BudgetSpent", "failures": (Failure(0.0, kind, "cause", "signature", 1),)}
 
 
 @pytest.mark.parametrize(

@@ -52,7 +52,7 @@ def test_removal_completes_only_when_unreachable_ranks_have_ended(missing: Absen
     for seconds in (1.0, over_s - 0.1):
         step = look(step.job, step.attempt, absent(missing, seconds), now=NOW + seconds)
         assert (step.job.state, step.attempt and step.attempt.state, step.actions) == (S.RUNNING, A.REMOVING, ())
-        assert step.job.message.startswith("attempt 1 lost a node; if the node is only disconnected, its ranks end on their own")
+        assert step.job.reason == "Unreachable"
     view = absent(missing, over_s)
     step = look(step.job, step.attempt, view, now=NOW + over_s)
     assert step.actions == (REMOVE,), "once more: it may be back with what ran there"

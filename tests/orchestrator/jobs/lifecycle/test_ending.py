@@ -50,11 +50,11 @@ def test_the_deadline_starts_when_the_group_is_asked_to_end() -> None:
 @pytest.mark.parametrize(("answered", "saves_s"), [(5, SAVE_STALL_S), (0, 0)])
 def test_a_group_that_cannot_save_in_time_is_removed_with_an_event(answered: int, saves_s: float) -> None:
     ending, view = replace(HALFWAY, report_version=answered), replace(SILENT, in_state_s=30 + saves_s + END_MARGIN_S)
-    before = running(**SUSPEND, reason="SuspendRequested", best_step=47, checkpoint_step=40)
+    before = running(**SUSPEND, reason="Stopping", best_step=47, checkpoint_step=40)
     assert short(look(before, ending, replace(view, in_state_s=view.in_state_s - 1)))[2:] == (A.ENDING, END_TO_RESUME)
     step = look(before, ending, view)
     assert short(step)[2:] == (A.REMOVING, REMOVE)
-    assert [e.reason for e in step.events] == ["Ending"]
+    assert [e.reason for e in step.events] == ["Stopping"]
     rests = look(step.job, step.attempt, ABSENT, removed=True).job
     assert rests.message == (
         f"suspended on request; its group did not end within {90 + saves_s:g} s; "
@@ -82,7 +82,7 @@ def test_the_resume_point_is_reported_when_the_group_has_vanished(facts: dict[st
 
 @pytest.mark.parametrize(("unsaved", "expected"), [("full", "its newest state could not be saved: full; "), (None, "")])
 def test_a_suspended_job_says_why_its_last_state_was_not_saved(unsaved: str | None, expected: str) -> None:
-    view = ended(Outcome.STOPPED, reason="Stopped", message="ended on request", unsaved=unsaved)
+    view = ended(Outcome.STOPPED, reason="Cancelled", message="ended on request", unsaved=unsaved)
     step = look(running(**SUSPEND, best_step=47, checkpoint_step=40), HALFWAY, view)
     rests = look(step.job, step.attempt, ABSENT, removed=True).job
     assert rests.message == (f"suspended on request; {expected}it continues from the checkpoint of step 40, 7 steps behind its last one")

@@ -71,7 +71,7 @@ def stops(first: int, last: int = 10**6) -> StepOf:
 )
 def test_episodes(facts: dict[str, Any], event_steps: list[int]) -> None:
     found = [(each.job.step, each.events[0].reason) for each in train(**facts)]
-    assert found == list(zip(event_steps, ["SavingOverdue", "SavingResumed"] * 2, strict=False))
+    assert found == list(zip(event_steps, ["SavingOverdue", "Notice"] * 2, strict=False))
 
 
 def test_the_owner_learns_the_risk_and_the_end() -> None:
@@ -80,4 +80,4 @@ def test_the_owner_learns_the_risk_and_the_end() -> None:
     assert "its checkpoints are overdue. If the nodes lose their memory, it repeats 220 steps" in notification.text
     assert [select_job_warnings(each.job, begun.events)[0].message.startswith("This is over") for each in (begun, ended)] == [False, True]
     assert build_job_notifications(ended) == []
-    assert not {"SavingOverdue", "SavingResumed"} & EVENT_REASONS  # a job cannot forge them
+    assert "SavingOverdue" not in EVENT_REASONS  # a job cannot forge it

@@ -91,9 +91,9 @@ def test_events_that_a_coordinator_keeps_no_more_are_counted() -> None:
 
     def report(*numbers: int) -> list[tuple[str, str]]:
         events = tuple(GroupEvent(term + n, NOW, "Recovered", str(n)) for n in numbers)
-        return [(e.reason, e.message) for e in training.report(events=events).events if e.reason in ("Recovered", "RecordIncomplete")]
+        return [(e.reason, e.message) for e in training.report(events=events).events if e.reason in ("Recovered", "Notice")]
 
-    gone = ("RecordIncomplete", "6 events of attempt 1 are lost: its coordinator keeps only the newest")
+    gone = ("Notice", "6 events of attempt 1 are lost: its coordinator keeps only the newest")
     assert report(0, 1) == [("Recovered", "0"), ("Recovered", "1")]
     assert report(0, 1, 2) == [("Recovered", "2")]
     assert report(9, 10) == [gone, ("Recovered", "9"), ("Recovered", "10")]

@@ -19,7 +19,7 @@ AT_LIMIT = Stop(StopCause.JOB_COST_LIMIT, amount=60.0)
 
 def stop_running_job(stop: Stop) -> Job:
     update = look(running(stop=stop, spec=spec(timeouts={"run_hours": 1}), best_step=7, checkpoint_step=7), attempt(), seen())
-    update = look(update.job, update.attempt, ended(Outcome.STOPPED, reason="Stopped"))
+    update = look(update.job, update.attempt, ended(Outcome.STOPPED, reason="Cancelled"))
     return look(update.job, update.attempt, ABSENT, removed=True).job
 
 
@@ -30,7 +30,7 @@ def stop_running_job(stop: Stop) -> Job:
         (StopCause.RUN_TIMEOUT, JobState.FAILED, "RunTimeout"),
         (StopCause.RESUME_DIFFERS, JobState.SUSPENDED, "Suspended"),
         (StopCause.SUSPEND, JobState.SUSPENDED, "Suspended"),
-        (StopCause.TAKEDOWN, JobState.PENDING, "Resumed"),
+        (StopCause.TAKEDOWN, JobState.PENDING, "Queued"),
         (StopCause.OVERSTAY, JobState.PENDING, "Preempted"),
         (StopCause.JOB_COST_LIMIT, JobState.SUSPENDED, "CostLimitReached"),
         (StopCause.PROJECT_COST_LIMIT, JobState.SUSPENDED, "CostLimitReached"),
@@ -85,7 +85,7 @@ def test_a_job_resumes_when_its_cost_limit_is_raised() -> None:
 
 def test_an_attempt_ends_even_if_its_job_is_resumed_meanwhile() -> None:
     update = look(running(stop=Stop(StopCause.SUSPEND)), attempt(), seen())
-    update = look(replace(update.job, stop=None), update.attempt, ended(Outcome.STOPPED, reason="Stopped"))
+    update = look(replace(update.job, stop=None), update.attempt, ended(Outcome.STOPPED, reason="Cancelled"))
     resumed = look(update.job, update.attempt, ABSENT, removed=True).job
-    assert resumed.reason == "Resumed"
+    assert resumed.reason == "Queued"
     assert resumed.failures == ()

@@ -37,32 +37,32 @@ from workers.contract.messages import (
 )
 
 PHASES = [
-    (GroupPhase.PLACING, S.STARTING, "Placed"),
-    (GroupPhase.WARMING, S.STARTING, "Warming"),
-    (GroupPhase.STARTING, S.STARTING, "Launched"),
+    (GroupPhase.PLACING, S.STARTING, "Starting"),
+    (GroupPhase.WARMING, S.STARTING, "Starting"),
+    (GroupPhase.STARTING, S.STARTING, "Starting"),
     (GroupPhase.RUNNING, S.RUNNING, "Training"),
     (GroupPhase.RECOVERING, S.RECOVERING, "Recovering"),
-    (GroupPhase.ENDING, S.STARTING, "Placed"),
+    (GroupPhase.ENDING, S.STARTING, "Starting"),
 ]
 
 
 @pytest.mark.parametrize(("phase", "state", "reason"), PHASES)
 def test_a_group_phase_shows_as_a_job_state(phase: GroupPhase, state: S, reason: str) -> None:
-    step = look(job(S.STARTING, reason="Placed", attempt=1), attempt(A.PLANNED), seen(phase))
+    step = look(job(S.STARTING, reason="Starting", attempt=1), attempt(A.PLANNED), seen(phase))
     assert short(step) == (state, reason, A.ACTIVE)
 
 
 STARTING, RUNNING, ASKED, UNSEEN = job(S.STARTING, attempt=1), running(), running(**CANCEL), running(unreachable_since=NOW - 3600)
 PLANNED, ACTIVE = attempt(A.PLANNED), attempt()
-CANCELLING, TRAINING, LEAVES = (S.CANCELLING, "CancelRequested"), (S.RUNNING, "Training"), (A.REMOVING, REMOVE)
-SUSPENDING = (S.RUNNING, "SuspendRequested")
+CANCELLING, TRAINING, LEAVES = (S.CANCELLING, "Stopping"), (S.RUNNING, "Training"), (A.REMOVING, REMOVE)
+SUSPENDING = (S.RUNNING, "Stopping")
 RULES: list[tuple[str, Job, Attempt | None, GroupView | None, bool, tuple[Any, ...]]] = [
     ("cancel while it waits", job(stop=Stop(StopCause.CANCEL)), None, None, False, (S.CANCELLED, "Cancelled", None)),
     ("cancel between attempts", job(**CANCEL), attempt(A.ENDED), None, False, (S.CANCELLED, "Cancelled", A.ENDED)),
-    ("waits on", job(), None, None, False, (S.PENDING, "Submitted", None)),
-    ("the group is not there yet", STARTING, PLANNED, ABSENT, False, (S.STARTING, "Submitted", A.PLANNED, "create")),
-    ("half of the group is there", STARTING, PLANNED, SILENT, False, (S.STARTING, "Submitted", A.PLANNED, "create")),
-    ("Ray is away while it is made", STARTING, PLANNED, UNKNOWN, False, (S.STARTING, "Submitted", A.PLANNED)),
+    ("waits on", job(), None, None, False, (S.PENDING, "Queued", None)),
+    ("the group is not there yet", STARTING, PLANNED, ABSENT, False, (S.STARTING, "Queued", A.PLANNED, "create")),
+    ("half of the group is there", STARTING, PLANNED, SILENT, False, (S.STARTING, "Queued", A.PLANNED, "create")),
+    ("Ray is away while it is made", STARTING, PLANNED, UNKNOWN, False, (S.STARTING, "Queued", A.PLANNED)),
     ("a new coordinator", RUNNING, ACTIVE, seen(GroupPhase.WARMING), False, (S.RECOVERING, "Recovering", A.ACTIVE)),
     ("an old report is ignored", running(), attempt(report_version=9), seen(GroupPhase.WARMING), False, (*TRAINING, A.ACTIVE)),
     ("old reports for an hour", UNSEEN, attempt(report_version=9), seen(), False, (S.RUNNING, "Unreachable", A.ACTIVE)),
@@ -70,10 +70,10 @@ RULES: list[tuple[str, Job, Attempt | None, GroupView | None, bool, tuple[Any, .
     ("silent for an hour: left alone", UNSEEN, ACTIVE, SILENT, False, (S.RUNNING, "Unreachable", A.ACTIVE)),
     ("Ray away for an hour: left alone", UNSEEN, ACTIVE, UNKNOWN, False, (S.RUNNING, "Unreachable", A.ACTIVE)),
     ("absent once: looked at again", RUNNING, ACTIVE, ABSENT, False, (*TRAINING, A.ACTIVE)),
-    ("absent for long: lost", running(), ACTIVE, GONE, False, (S.RECOVERING, "GroupLost", *LEAVES)),
+    ("absent for long: lost", running(), ACTIVE, GONE, False, (S.RECOVERING, "Recovering", *LEAVES)),
     ("succeeded, still there", RUNNING, ACTIVE, ended(Outcome.SUCCEEDED), False, (*TRAINING, *LEAVES)),
-    ("lost, says the coordinator", RUNNING, ACTIVE, ended(Outcome.LOST), False, (S.RECOVERING, "GroupLost", *LEAVES)),
-    ("stopped without a request", RUNNING, ACTIVE, ended(Outcome.STOPPED), False, (S.RECOVERING, "GroupLost", *LEAVES)),
+    ("lost, says the coordinator", RUNNING, ACTIVE, ended(Outcome.LOST), False, (S.RECOVERING, "Recovering", *LEAVES)),
+    ("stopped without a request", RUNNING, ACTIVE, ended(Outcome.STOPPED), False, (S.RECOVERING, "Recovering", *LEAVES)),
     ("cancel", ASKED, ACTIVE, seen(), False, (*CANCELLING, A.ENDING, END)),
     ("cancel of a group that was never made", job(S.STARTING, **CANCEL), PLANNED, ABSENT, False, (*CANCELLING, *LEAVES)),
     ("cancel of a silent group", ASKED, ACTIVE, SILENT, False, (*CANCELLING, A.ENDING, END)),
@@ -82,13 +82,13 @@ RULES: list[tuple[str, Job, Attempt | None, GroupView | None, bool, tuple[Any, .
     ("suspend while it waits", job(stop=Stop(StopCause.SUSPEND)), None, None, False, (S.SUSPENDED, "Suspended", None)),
     ("suspend between attempts", job(**SUSPEND), attempt(A.ENDED), None, False, (S.SUSPENDED, "Suspended", A.ENDED)),
     ("suspended, waits on", job(S.SUSPENDED, **SUSPEND), attempt(A.ENDED), None, False, (S.SUSPENDED, "Suspended", A.ENDED)),
-    ("suspended, resumed", job(S.SUSPENDED, attempt=1), attempt(A.ENDED), None, False, (S.PENDING, "Resumed", A.ENDED)),
+    ("suspended, resumed", job(S.SUSPENDED, attempt=1), attempt(A.ENDED), None, False, (S.PENDING, "Queued", A.ENDED)),
     ("suspended, cancelled", job(S.SUSPENDED, **CANCEL), attempt(A.ENDED), None, False, (S.CANCELLED, "Cancelled", A.ENDED)),
     ("suspend", running(**SUSPEND), ACTIVE, seen(), False, (*SUSPENDING, A.ENDING, END_TO_RESUME)),
     ("suspend of a group that recovers", job(S.RECOVERING, **SUSPEND), ACTIVE, seen(GroupPhase.RECOVERING), False,
-     (S.RECOVERING, "SuspendRequested", A.ENDING, END_TO_RESUME)),
+     (S.RECOVERING, "Stopping", A.ENDING, END_TO_RESUME)),
     ("suspend of a group that was never made", job(S.STARTING, **SUSPEND), PLANNED, ABSENT, False,
-     (S.STARTING, "SuspendRequested", *LEAVES)),
+     (S.STARTING, "Stopping", *LEAVES)),
     ("suspend of a silent group", running(**SUSPEND), ACTIVE, SILENT, False, (*SUSPENDING, A.ENDING, END_TO_RESUME)),
     ("resumed while it is being suspended", RUNNING, HALFWAY, seen(GroupPhase.ENDING), False, (*SUSPENDING, A.ENDING, END_TO_RESUME)),
     ("cancelled while it is being suspended", ASKED, HALFWAY, seen(GroupPhase.ENDING), False, (*CANCELLING, A.ENDING, END)),
@@ -99,7 +99,7 @@ RULES: list[tuple[str, Job, Attempt | None, GroupView | None, bool, tuple[Any, .
      (S.RUNNING, "RunTimeout", A.ENDING, END)),
     ("removal is not complete", running(), attempt(A.REMOVING), ABSENT, False, (*TRAINING, *LEAVES)),
     ("removed, but a late call made it again", running(), attempt(A.REMOVING), seen(), True, (*TRAINING, *LEAVES)),
-    ("a final job whose attempt was left", job(S.FAILED, attempt=1), attempt(), seen(), False, (S.FAILED, "Submitted", *LEAVES)),
+    ("a final job whose attempt was left", job(S.FAILED, attempt=1), attempt(), seen(), False, (S.FAILED, "Queued", *LEAVES)),
 ]  # fmt: skip
 
 
@@ -111,7 +111,7 @@ def test_rules(before: Job, last: Attempt | None, view: GroupView | None, remove
 LOST = {"outcome": Outcome.LOST, "reason": "NodeLost", "message": "a node is gone"}
 INFRA = tuple(Failure(NOW - n, FailureClass.INFRASTRUCTURE, "signal", "signal", 1) for n in range(3))
 OLD = tuple(replace(f, at=NOW - 90_000) for f in INFRA)
-STOPPED = {"outcome": Outcome.STOPPED, "reason": "SuspendRequested", "message": "ended on request"}
+STOPPED = {"outcome": Outcome.STOPPED, "reason": "Stopping", "message": "ended on request"}
 TWO = spec(restart={"max_infrastructure": 2})
 AFTER = [
     ("succeeded", running(), {"outcome": Outcome.SUCCEEDED}, S.SUCCEEDED, "Completed"),
@@ -129,21 +129,21 @@ AFTER = [
         "RunTimeout",
     ),
     ("suspended", running(**SUSPEND), STOPPED, S.SUSPENDED, "Suspended"),
-    ("suspended, and resumed meanwhile", running(), STOPPED, S.PENDING, "Resumed"),
+    ("suspended, and resumed meanwhile", running(), STOPPED, S.PENDING, "Queued"),
     ("suspended, and cancelled meanwhile", job(S.CANCELLING, **CANCEL), STOPPED, S.CANCELLED, "Cancelled"),
-    ("suspended without an answer", running(**SUSPEND), {"reason": "SuspendRequested"}, S.SUSPENDED, "Suspended"),
+    ("suspended without an answer", running(**SUSPEND), {"reason": "Stopping"}, S.SUSPENDED, "Suspended"),
     ("lost, and not relaunched", running(**SUSPEND), LOST, S.SUSPENDED, "Suspended"),
     ("lost, budget spent, during a suspend", running(spec=TWO, failures=INFRA, **SUSPEND), LOST, S.SUSPENDED, "Suspended"),
-    ("no answer, budget spent", running(spec=TWO, failures=INFRA, **SUSPEND), {"reason": "SuspendRequested"}, S.SUSPENDED, "Suspended"),
+    ("no answer, budget spent", running(spec=TWO, failures=INFRA, **SUSPEND), {"reason": "Stopping"}, S.SUSPENDED, "Suspended"),
     ("suspended, whatever the budget", running(spec=TWO, failures=INFRA, **SUSPEND), STOPPED, S.SUSPENDED, "Suspended"),
     ("succeeded before it was suspended", running(**SUSPEND), {"outcome": Outcome.SUCCEEDED}, S.SUCCEEDED, "Completed"),
     ("failed before it was suspended", running(**SUSPEND), {"outcome": Outcome.FAILED, "reason": "UserError"}, S.FAILED, "UserError"),
-    ("lost", running(), LOST, S.PENDING, "GroupLost"),
+    ("lost", running(), LOST, S.PENDING, "Recovering"),
     ("lost, restarts forbidden", running(spec=spec(restart={"enabled": False})), LOST, S.FAILED, "BudgetSpent"),
     ("suspended, restarts forbidden", running(spec=spec(restart={"enabled": False}), **SUSPEND), STOPPED, S.FAILED, "BudgetSpent"),
-    ("lost, budget spent", running(spec=TWO, failures=INFRA), LOST, S.PENDING, "GroupLost"),
-    ("lost, budget just not spent", running(spec=TWO, failures=INFRA[:2]), LOST, S.PENDING, "GroupLost"),
-    ("lost, failures outside the window", running(spec=TWO, failures=OLD), LOST, S.PENDING, "GroupLost"),
+    ("lost, budget spent", running(spec=TWO, failures=INFRA), LOST, S.PENDING, "Recovering"),
+    ("lost, budget just not spent", running(spec=TWO, failures=INFRA[:2]), LOST, S.PENDING, "Recovering"),
+    ("lost, failures outside the window", running(spec=TWO, failures=OLD), LOST, S.PENDING, "Recovering"),
 ]
 
 
@@ -166,18 +166,18 @@ def test_a_job_continues_only_after_its_old_group_is_gone(before: Job, facts: di
         (4, "CannotStart", (), 5),
         (5, "StorageUnavailable", (), 10),
         (5000, "NodeLost", (), 900),
-        (0, "NoProgress", (), 5),
+        (0, "BudgetSpent", (), 5),
         (2, "BudgetSpent", (), 20),
-        (0, "GroupLost", INFRA, 5),
-        (0, "GroupLost", INFRA[:2], None),
-        (0, "GroupLost", OLD, None),
+        (0, "NodeLost", INFRA, 5),
+        (0, "NodeLost", INFRA[:2], None),
+        (0, "NodeLost", OLD, None),
     ],
 )
 def test_a_job_without_progress_waits_longer_each_time(stalled: int, reason: str, failures: Any, pause_s: float | None) -> None:
     before = job(S.RECOVERING, stalled=stalled, spec=TWO, failures=failures)
     lost = attempt(A.REMOVING, **LOST | {"reason": reason})
     after = look(before, lost, ABSENT, removed=True).job
-    assert (after.state, after.reason, after.scheduling.retry_at) == (S.PENDING, "GroupLost", pause_s and NOW + pause_s)
+    assert (after.state, after.reason, after.scheduling.retry_at) == (S.PENDING, "Recovering", pause_s and NOW + pause_s)
     assert ("a node is gone. The next try is on" in after.message) == bool(pause_s)
     trial = replace(before, spec=spec(restart={"max_infrastructure": 2}, trial={"steps": 5}))
     assert look(trial, lost, ABSENT, removed=True).job.state is (S.FAILED if pause_s else S.PENDING)
@@ -203,9 +203,9 @@ def test_losses_without_a_step_gained_are_counted(best: int | None, prior: int |
 def test_a_vanished_group_leaves_an_incident_that_its_successor_closes() -> None:
     step = look(running(step=6, best_step=7), attempt(), GONE)
     (incident,) = step.incidents
-    assert (incident.cause, incident.action, incident.at, incident.last_step) == ("group_lost", "relaunch", NOW - 3, 7)
+    assert (incident.cause, incident.action, incident.at, incident.last_step) == ("node_lost", "relaunch", NOW - 3, 7)
     assert step.job.open_incidents == (incident,)
-    assert [f.cause for f in step.job.failures] == ["group_lost"]
+    assert [f.cause for f in step.job.failures] == ["node_lost"]
     trains = seen(attempt=2, started_at=NOW + 9, resumed_step=5, restored_from=Source.STORAGE, step=6, best_step=7)
     later = look(replace(step.job, state=S.STARTING, attempt=2), attempt(number=2), trains, now=NOW + 10)
     (closed,) = later.incidents
@@ -215,7 +215,7 @@ def test_a_vanished_group_leaves_an_incident_that_its_successor_closes() -> None
 
 
 def test_an_incident_closes_also_when_its_successor_trained_unseen() -> None:
-    open_incident = Incident("job-aaaaaaaaaaaa", 1, 0, NOW - 90, "group_lost", FailureClass.INFRASTRUCTURE, "gone", "relaunch", last_step=7)
+    open_incident = Incident("job-aaaaaaaaaaaa", 1, 0, NOW - 90, "node_lost", FailureClass.INFRASTRUCTURE, "gone", "relaunch", last_step=7)
     before = job(S.STARTING, attempt=2, open_incidents=(open_incident,))
     waits = look(before, attempt(A.PLANNED, number=2), seen(GroupPhase.WARMING, attempt=2))
     assert waits.job.open_incidents == (open_incident,)
@@ -232,7 +232,7 @@ def test_earlier_losses_and_planned_stops_do_not_fail_a_job_that_made_progress()
     assert down is not None
     again = look(down.job, down.attempt, ABSENT, removed=True)
     assert (again.job.state, again.job.stalled) == (S.PENDING, 0)
-    idle = attempt(A.REMOVING, number=5, prior_best_step=9000, outcome=Outcome.LOST, reason="SuspendRequested")
+    idle = attempt(A.REMOVING, number=5, prior_best_step=9000, outcome=Outcome.LOST, reason="Stopping")
     rests = look(running(**SUSPEND | {"attempt": 5}, best_step=9000, stalled=3), idle, ABSENT, removed=True)
     assert (rests.job.state, rests.job.stalled) == (S.SUSPENDED, 3)
 
@@ -241,7 +241,7 @@ def test_a_group_that_vanishes_in_a_recovery_leaves_the_record_of_the_failure_as
     failure = Incident("job-aaaaaaaaaaaa", 1, 2, NOW - 9, "exception", FailureClass.USER, "it raised", "restart_in_place", excerpt="why")
     step = look(running(open_incidents=(failure,)), attempt(generation=2), GONE)
     (lost,) = step.incidents
-    assert (lost.cause, lost.generation) == ("group_lost", 3)
+    assert (lost.cause, lost.generation) == ("node_lost", 3)
     assert step.job.open_incidents == (failure, lost)
 
 
@@ -251,7 +251,7 @@ def test_a_cluster_that_is_ended_on_purpose_costs_a_job_nothing(before: Job, las
     assert step is not None
     assert short(step) == (S.RECOVERING, "TakenDown", A.REMOVING)
     again = look(step.job, step.attempt, ABSENT, removed=True)
-    assert short(again) == (S.PENDING, "Resumed", A.ENDED)
+    assert short(again) == (S.PENDING, "Queued", A.ENDED)
     assert (again.job.failures, again.job.open_incidents, again.job.stalled, step.incidents) == ((), (), 0, ())
 
 
@@ -263,7 +263,7 @@ def test_a_job_that_is_not_running_is_not_taken_down(before: Job, last: Attempt 
     assert record_takedown(before, last, NOW) is None
 
 
-@pytest.mark.parametrize(("all_ranks_ended", "reason"), [(True, "Resumed"), (False, "NotRemoved")])
+@pytest.mark.parametrize(("all_ranks_ended", "reason"), [(True, "Queued"), (False, "Unreachable")])
 def test_after_down_a_job_waits_only_if_old_ranks_may_run(all_ranks_ended: bool, reason: str) -> None:
     last = attempt(A.REMOVING, outcome=Outcome.STOPPED, reason="TakenDown")
     last = replace(last, intake=replace(last.intake, all_ranks_ended=all_ranks_ended))
@@ -284,10 +284,10 @@ def test_what_a_lost_attempt_had_not_recovered_from_is_closed_with_it() -> None:
     recovers = look(running(), attempt(), seen(GroupPhase.RECOVERING, generation=1, incidents=(killed,)))
     assert recovers.job.open_incidents == (killed,)
     lost = look(recovers.job, attempt(generation=1), GONE)
-    assert [i.cause for i in lost.job.open_incidents] == ["signal", "group_lost"]
+    assert [i.cause for i in lost.job.open_incidents] == ["signal", "node_lost"]
     trains = seen(attempt=2, started_at=NOW + 9, resumed_step=5)
     later = look(replace(lost.job, state=S.STARTING, attempt=2), attempt(number=2), trains, now=NOW + 10)
-    assert [(i.cause, i.recovered_at) for i in later.incidents] == [("signal", NOW + 9), ("group_lost", NOW + 9)]
+    assert [(i.cause, i.recovered_at) for i in later.incidents] == [("signal", NOW + 9), ("node_lost", NOW + 9)]
     assert later.job.open_incidents == ()
 
 
@@ -314,10 +314,10 @@ def test_a_group_that_never_gets_ready_is_placed_again(last: Attempt, view: Grou
     limit_s = 600 + START_MARGIN_S
     assert look(job(S.STARTING, attempt=1), last, replace(view, in_state_s=limit_s - 1)).job.state is S.STARTING
     step = look(job(S.STARTING, attempt=1), last, replace(view, in_state_s=limit_s))
-    assert short(step) == (S.RECOVERING, "GroupLost", A.REMOVING, REMOVE)
+    assert short(step) == (S.RECOVERING, "Recovering", A.REMOVING, REMOVE)
     assert step.attempt is not None
-    assert step.attempt.reason == "StartTimeout"
-    assert [f.cause for f in step.job.failures] == ["start_timeout"]
+    assert step.attempt.reason == "CannotStart"
+    assert [f.cause for f in step.job.failures] == ["cannot_start"]
 
 
 def test_a_report_is_taken_in_once() -> None:
@@ -345,7 +345,7 @@ def test_an_outcome_counts_whatever_its_version() -> None:
 def test_a_new_attempt_continues_the_counts() -> None:
     before = job(attempt=1, generation=4, best_step=30, failures=INFRA, spec=spec(bundle="a" * 64, timeouts={"hang_s": 9, "silence_s": 7}))
     step = place_job(before, attempt(A.ENDED), JobPlacement((NodePlace(0, "n7"),)), NOW, ROOTS)
-    assert short(step) == (S.STARTING, "Placed", A.PLANNED, "create")
+    assert short(step) == (S.STARTING, "Starting", A.PLANNED, "create")
     (create,) = step.actions
     assert isinstance(create, CreateGroup)
     made = create.spec
@@ -366,7 +366,7 @@ def test_two_attempts_at_once_are_impossible() -> None:
 def test_a_failed_removal_is_reported_only_for_an_active_job() -> None:
     last = attempt(A.REMOVING, outcome=Outcome.SUCCEEDED)
     step = decide_job(running(), last, ABSENT, False, NOW, ROOTS, "node n1 did not sweep in time")
-    assert short(step) == (S.RUNNING, "NotRemoved", *LEAVES)
+    assert short(step) == (S.RUNNING, "NeedsAction", *LEAVES)
     assert "cannot be removed yet: node n1 did not sweep in time" in step.job.message
     assert not decide_job(step.job, last, ABSENT, False, NOW, ROOTS, "node n1 did not sweep in time").changed
     final = job(S.FAILED, attempt=1)

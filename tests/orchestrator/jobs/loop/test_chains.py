@@ -34,7 +34,7 @@ def test_the_end_of_the_parent_decides(lab: Lab, end: JobState, run: str, early:
             child = lab.get(child)
             assert (child.state, child.reason, f"prepare ({parent.id}) ended as {end}" in child.message) == (
                 S.CANCELLED,
-                "ParentEnded",
+                "Cancelled",
                 True,
             )
 
@@ -60,7 +60,7 @@ def test_a_cancel_runs_down_the_chain(lab: Lab) -> None:
     third = lab.submit(after=[{"job": second.id}])
     lab.service.cancel(first.id)
     lab.look(3)
-    assert lab.get(third).reason == "ParentEnded"
+    assert lab.get(third).reason == "Cancelled"
 
 
 @pytest.mark.exhaustive

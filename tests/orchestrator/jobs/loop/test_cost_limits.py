@@ -77,4 +77,4 @@ def test_a_project_stops_until_its_next_month(lab: Lab) -> None:
 def test_a_limit_for_nodes_without_a_price_is_not_silent(lab: Lab) -> None:
     lab.cluster.labels["node0"] = {"gpu_type": "H100"}
     job = lab.until(lab.submit(max_cost=1000.0, resources={"gpus_per_node": 1}))
-    assert [warning.reason for warning in lab.store.warnings([job.id])[job.id]] == ["CostUnknown"]
+    assert [warning.reason for warning in lab.store.warnings([job.id])[job.id]] == ["Misconfigured"]

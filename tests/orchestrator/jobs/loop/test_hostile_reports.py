@@ -116,7 +116,7 @@ def test_a_job_that_lies_pays_and_can_be_cancelled_and_deleted(hostile: HostileJ
     hostile.look(4, 30)
     assert hostile.costs.ledger(hostile.job).totals.cost() == pytest.approx(hostile.clock.at - hostile.job.created_at, abs=30)
     assert len(hostile.store.open_jobs()[1][hostile.id].nodes) == 1, "its node counts toward the quota"
-    assert [event.reason for event in hostile.events("report")].count("RecordIncomplete") == (0 if "timesheet" in LIES[lie] else 1)
+    assert [event.reason for event in hostile.events("report")].count("Notice") == (0 if "timesheet" in LIES[lie] else 1)
     hostile.cancel_and_delete()
     assert hostile.loop.errors == 0
 
@@ -155,7 +155,7 @@ def test_the_store_writes_no_row_that_it_cannot_read(hostile: HostileJob) -> Non
     assert hostile.job == before
 
 
-@pytest.mark.parametrize("reason", ["Preempting", "Preempted", "ExecStarted", "Cancelled", "MadeUp"])
+@pytest.mark.parametrize("reason", ["Preempting", "Preempted", "Requested", "Cancelled", "MadeUp"])
 def test_a_job_cannot_forge_events_or_audit_entries(hostile: HostileJob, reason: str) -> None:
     hostile.report_events(reason, FORGED)
     assert (hostile.events(FORGED), hostile.store._rows(select(AUDIT))) == ([], [])

@@ -141,9 +141,9 @@ def test_a_failed_removal_is_reported_and_retried(place: Place) -> None:
     place.service.cancel(job.id, 0.0)
     place.look(20)
     current = place.service.job(job.id)
-    assert (current.state, current.reason, current.ended_at) == (JobState.CANCELLING, "NotRemoved", None)
+    assert (current.state, current.reason, current.ended_at) == (JobState.CANCELLING, "NeedsAction", None)
     assert current.message == "attempt 1 cannot be removed yet: processes [71] on node n1 do not end; KeepStep tries again"
-    assert [e.reason for e in place.store.events(job.id, 200, None)[0]].count("NotRemoved") == 1
+    assert [e.reason for e in place.store.events(job.id, 200, None)[0]].count("NeedsAction") == 1
     place.cluster.remove = remove  # type: ignore[method-assign]
     place.look(2)
     assert place.service.job(job.id).state is JobState.CANCELLED
@@ -188,7 +188,7 @@ def test_queue_positions_update_without_events(place: Place) -> None:
     moved = [place.service.job(job.id) for job in waiting[1:]]
     assert [job.message.rpartition("; ")[2] for job in moved] == [f"position {n} in the queue" for n in (1, 2)]
     assert [job.version for job in moved] == [job.version + 1 for job in before[1:]]
-    assert [event.reason for event in place.store.events(waiting[1].id, 50, None)[0]] == ["Submitted", "WaitingForRoom"]
+    assert [event.reason for event in place.store.events(waiting[1].id, 50, None)[0]] == ["Queued", "WaitingForRoom"]
     assert place.service.job(first.id).state is JobState.STARTING
 
 
@@ -200,7 +200,7 @@ def test_a_job_with_locked_secrets_waits_with_a_reason_until_the_key_is_back(pla
         place.clock.at += 1
         elsewhere.once()
     locked = place.service.job(job.id)
-    assert (locked.state, locked.reason, locked.attempt) == (JobState.PENDING, "SecretsLocked", 0)
+    assert (locked.state, locked.reason, locked.attempt) == (JobState.PENDING, "NeedsAction", 0)
     assert "does not have the key that encrypted them; restart the server with its original key" in locked.message
     assert place.cluster.groups == {}
     place.look(3)
@@ -248,7 +248,7 @@ def test_a_job_is_not_cancelled_while_a_group_of_an_earlier_attempt_is_there(pla
     place.service.cancel(job.id)
     place.look(3)
     current = place.service.job(job.id)
-    assert (current.state, current.reason, len(place.cluster.groups)) == (JobState.PENDING, "NotRemoved", 1)
+    assert (current.state, current.reason, len(place.cluster.groups)) == (JobState.PENDING, "NeedsAction", 1)
     assert (
         current.message
         == "an earlier attempt could not be removed yet: processes [71] on node n1 do not end; the job waits, and KeepStep tries again"

@@ -23,7 +23,7 @@ def test_a_job_runs_to_its_end(place: Place) -> None:
     assert (ended.id, ended.state, ended.reason, ended.best_step) == (job.id, JobState.SUCCEEDED, "Completed", 20)
     assert [a.state for a in place.store.attempts(job.id)] == ["ENDED"]
     reasons = [e.reason for e in place.store.events(job.id, 200, None)[0]]
-    assert {"Submitted", "Placed", "Training", "Completed"} <= set(reasons)
+    assert {"Queued", "Starting", "Training", "Completed"} <= set(reasons)
     assert [r.rank for r in place.store.attempts(job.id)[0].ranks] == [0]
     assert place.loop.errors == 0
 

@@ -28,7 +28,7 @@ def test_cancel_is_idempotent_and_stops_at_final_jobs(place: Place) -> None:
     assert {answer.stop for answer in answers} == {Stop(StopCause.CANCEL, grace_s=3.0)}
     place.look()
     assert place.service.cancel(job.id).state is JobState.CANCELLED
-    assert [e.reason for e in place.store.events(job.id, 200, None)[0]].count("CancelRequested") == 1
+    assert [e.reason for e in place.store.events(job.id, 200, None)[0]].count("Requested") == 1
     done = place.submit()
     place.look(40)
     assert error_code(place.service.cancel, done.id) == "job_is_final"
@@ -70,7 +70,7 @@ def test_suspend_and_resume_are_idempotent_and_lose_no_step(place: Place) -> Non
     first, second = place.service.suspend(job.id), place.service.suspend(job.id)
     assert (first.stop, first.state, second) == (Stop(StopCause.SUSPEND), JobState.RUNNING, first)
     place.look(1)
-    assert (place.service.job(job.id).state, place.service.job(job.id).reason) == (JobState.RUNNING, "SuspendRequested")
+    assert (place.service.job(job.id).state, place.service.job(job.id).reason) == (JobState.RUNNING, "Stopping")
     place.look(12)
     rests = place.service.job(job.id)
     assert (rests.state, rests.reason, place.cluster.groups) == (JobState.SUSPENDED, "Suspended", {})
@@ -84,7 +84,7 @@ def test_suspend_and_resume_are_idempotent_and_lose_no_step(place: Place) -> Non
     ended = place.service.job(job.id)
     assert (ended.state, ended.attempt, ended.best_step, ended.failures) == (JobState.SUCCEEDED, 2, 60, ())
     events = place.store.events(job.id, 200, None)[0]
-    assert [e.reason for e in events if e.message.startswith("KeepStep ")] == ["SuspendRequested", "ResumeRequested"]
+    assert [e.reason for e in events if e.message.startswith("KeepStep ")] == ["Requested", "Requested"]
     assert f"resuming from the checkpoint of step {rests.best_step}" in [e.message for e in events]
 
 

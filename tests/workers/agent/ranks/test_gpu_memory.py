@@ -61,7 +61,7 @@ def after_first_launch(gpu: Path, script: str, then: Callable[[Led], Awaitable[N
 
 
 def list_warnings(group: Led) -> list[str]:
-    return [text for _, reason, text in group.agents[0].status().notes if reason != "Restoring"]
+    return [text for _, _, text in group.agents[0].status().notes if "GPU" in text]
 
 
 @pytest.mark.slow

@@ -34,12 +34,12 @@ def run_rank(home: Path, script: str) -> Ranked:
 def test_a_text_among_the_metrics_is_left_out_and_reported(tmp_path: Path) -> None:
     node = run_rank(tmp_path, 'StatusPage.open(shm / "board-0").metrics({"loss": "x", "lr": 1e-30})')
     assert node.ranks.metrics() == {"lr": 1e-30}
-    assert [reason for _, reason, text in node.context.notes if "a metric is not a number" in text] == ["RecordIncomplete"]
+    assert [reason for _, reason, text in node.context.notes if "a metric is not a number" in text] == ["Notice"]
 
 
 @pytest.mark.slow
 def test_a_rank_gives_only_its_own_reasons_and_short_texts(tmp_path: Path) -> None:
-    script = 'for reason in ("Preempting", "ExecStarted", "ResumeDiffers", "StateChanged"): leave_note(shm, 0, reason, "", "x" * 200_000)'
+    script = 'for reason in ("Preempting", "Requested", "ResumeDiffers", "StateChanged"): leave_note(shm, 0, reason, "", "x" * 200_000)'
     found = run_rank(tmp_path, script).context.notes
     assert [reason for _, reason, text in found if "xxx" in text] == ["StateChanged"]
     assert sum("may not give its reason" in text for _, _, text in found) == 3
@@ -63,6 +63,6 @@ def test_a_flood_of_notes_ends_and_leaves_room_for_other_reasons(tmp_path: Path)
     for key in range(300):
         leave_note(tmp_path, 0, EventReason.STAGE_STARTED, str(key), "again")
     known = read_notes(tmp_path, ())
-    assert [reason for _, reason, _ in known.values()] == ["StageStarted"] * 200 + ["RecordIncomplete"]
+    assert [reason for _, reason, _ in known.values()] == ["StageStarted"] * 200 + ["Notice"]
     leave_note(tmp_path, 0, EventReason.STATE_NOT_SAVED, "", "ema")
     assert list(read_notes(tmp_path, known).values()) == [(0, "StateNotSaved", "ema")]

@@ -81,7 +81,7 @@ def test_ranks_and_commands_get_the_expanded_values(tmp_path: Path, monkeypatch:
             assert b"".join(piece.stdout for piece in pieces).decode() == f"{tmp_path}/work/bin{' Bearer ***' * per_rank}\n"
             assert "hunter2" not in str(agent.parts.launcher.variables)
             reasons = [reason for _, reason, text in agent.context.notes if text.startswith("env.")]
-            assert reasons == [EventReason.VARIABLE_IGNORED, *[EventReason.COLD_START] * per_rank]
+            assert reasons == [EventReason.MISCONFIGURED, *[EventReason.COLD_START] * per_rank]
 
     asyncio.run(run())
     library, seen = json.loads((tmp_path / "work/seen-1.json").read_text())

@@ -63,7 +63,7 @@ def test_a_store_that_ends_before_the_ranks_met_ends_them(tmp_path: Path, when: 
                 await kill_store(one, pid)
             (report,) = await one.all_ended()
             assert (report.generation, report.signal, report.signaled_by_us) == (1, signal.SIGKILL, False)
-            assert [(rank, reason) for rank, reason, _ in one.context.notes] == [(0, "ComponentRestarted")]
+            assert [(rank, reason) for rank, reason, _ in one.context.notes] == [(0, "Notice")]
 
     asyncio.run(run())
 

@@ -152,16 +152,14 @@ OLD = PruneCheckpoints(tuple(found(step).url for step in range(6, 11)))
 @pytest.mark.parametrize(
     ("result", "actions", "expected"),
     [
-        pytest.param(CheckpointSaved(AT_40), (), ["CheckpointCommitted: step 40: 0.0 MiB in 0.10 s"], id="committed"),
+        pytest.param(CheckpointSaved(AT_40), (), [], id="committed"),
         pytest.param(
             CheckpointSaved(replace(AT_40, generation=2), late=True),
             (PruneCheckpoints((AT_40.url,)),),
             [],
             id="late, its generation has failed",
         ),
-        pytest.param(
-            CheckpointSaved(AT_40, late=True), (), ["CheckpointCommitted: step 40: 0.0 MiB in 0.10 s"], id="late, it still trains"
-        ),
+        pytest.param(CheckpointSaved(AT_40, late=True), (), [], id="late, it still trains"),
         pytest.param(TaskFailed(SAVE, "full"), (), ["CheckpointFailed: step 40: full"], id="failed"),
         pytest.param(CheckpointVerified(READ, None, 0.1, EIGHT), (OLD,), [], id="it holds: an older one may go"),
         pytest.param(CheckpointVerified(READ, None, 0.1, LISTED[:3]), (), [], id="as many as are kept"),
@@ -172,7 +170,7 @@ OLD = PruneCheckpoints(tuple(found(step).url for step in range(6, 11)))
             id="it does not hold: none goes",
         ),
         pytest.param(
-            TaskFailed(READ, "away"), (), ["RetentionFailed: old checkpoints were not removed: away"], id="storage does not answer"
+            TaskFailed(READ, "away"), (), ["CheckpointFailed: old checkpoints were not removed: away"], id="storage does not answer"
         ),
         pytest.param(
             CheckpointVerified(DRILL, "flipped", 0.1),
@@ -183,19 +181,19 @@ OLD = PruneCheckpoints(tuple(found(step).url for step in range(6, 11)))
         pytest.param(
             CheckpointVerified(DRILL, None, 0.1),
             (),
-            [f"CheckpointUnverified: a drill damaged {AT_40.url}, but reading it back found no error"],
+            [f"StateUnusable: a drill damaged {AT_40.url}, but reading it back found no error"],
             id="it is not",
         ),
         pytest.param(
             TaskFailed(DRILL, "away"),
             (),
-            [f"CheckpointUnverified: a drill damaged {AT_40.url}, but reading it back failed: away"],
+            [f"StateUnusable: a drill damaged {AT_40.url}, but reading it back failed: away"],
             id="a drill is not checked",
         ),
         pytest.param(
             CheckpointsPruned((found(10).url,), ("x is in use",)),
             (),
-            ["RetentionFailed: x is in use. KeepStep tries again after each checkpoint"],
+            ["CheckpointFailed: x is in use. KeepStep tries again after each checkpoint"],
             id="one cannot be removed",
         ),
     ],

@@ -119,7 +119,7 @@ def test_only_a_stall_limits_a_write(idle_s: float, expected: Any) -> None:
     [
         pytest.param(Gathering(NOW - 901, Need.NODES), replace(LEFT, ranks_ended_by=NOW), "NodeLost", id="no replacement is free"),
         pytest.param(Stopping(LATE), AWAY, "NodeLost", id="an agent does not return"),
-        pytest.param(Stopping(NOW - STOP_LIMIT_S - 1), STUCK, "ProcessesStuck", id="a node does not stop"),
+        pytest.param(Stopping(NOW - STOP_LIMIT_S - 1), STUCK, "NodeLost", id="a node does not stop"),
     ],
 )
 def test_a_group_that_gives_up_on_a_node_saves_without_waiting_again(state: State, other: Any, reason: str) -> None:

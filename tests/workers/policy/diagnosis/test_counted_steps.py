@@ -96,7 +96,7 @@ def test_a_failure_names_no_counted_step() -> None:
     assert new_incident(after_counting(COUNTS, *counted()), HANG, None, NOW).last_step is None
 
 
-@pytest.mark.parametrize(("steps", "reason"), [([50, 50, 50], Reason.NO_PROGRESS), ([50, 60, 70], None), ([50, 45, 48], None)])
+@pytest.mark.parametrize(("steps", "reason"), [([50, 50, 50], Reason.BUDGET_SPENT), ([50, 60, 70], None), ([50, 45, 48], None)])
 def test_three_hangs_end_an_attempt_only_at_the_same_step(steps: list[int], reason: Reason | None) -> None:
     hung, reasons = COUNTS, []
     for step in steps:

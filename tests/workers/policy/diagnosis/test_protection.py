@@ -95,7 +95,7 @@ def test_the_level_stays_during_a_slow_restart() -> None:
 )
 def test_too_little_protection_ends_the_job_without_retries(demanded: str, ranks: list[RankReport], is_refused: bool) -> None:
     after = decide(new_job(min_protection=demanded, max_user_errors=5), ranks)
-    assert (after.ending.reason if after.ending else "", after.history.failures) == (Reason.PROTECTION_TOO_LOW if is_refused else "", ())
+    assert (after.ending.reason if after.ending else "", after.history.failures) == (Reason.USER_ERROR if is_refused else "", ())
 
 
 @pytest.mark.parametrize(

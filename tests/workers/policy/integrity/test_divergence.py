@@ -94,7 +94,7 @@ def test_a_job_may_allow_nan() -> None:
 def test_nan_during_a_suspend_is_not_saved() -> None:
     before = replace(TRAINS.enter(Terminating(NOW)), end_request=replace(END, save=True))
     decision = decide_group(before, ranks_seen(ended(0), ended(1, nan_step=40)), NOW)
-    assert (why(decision), decision.group.is_rolling_back) == ("Stopped", True)
+    assert (why(decision), decision.group.is_rolling_back) == ("Cancelled", True)
 
 
 @pytest.mark.parametrize(("stops", "reason"), [(False, "Training"), (True, "NonFinite")])

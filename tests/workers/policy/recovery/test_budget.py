@@ -96,7 +96,7 @@ def test_the_same_failure_without_a_step_gained(kind: FailureClass, limit: int) 
     assert stop is None
     _, stop = charge_failure(training(past(kind, limit - 1, "now", 40), **LARGE), NOW, verdict(kind))
     assert stop is not None
-    assert stop[0] == "NoProgress"
+    assert stop[0] == "BudgetSpent"
     assert stop[1].startswith(f"the same failure occurred {limit} times in a row without a new step")
 
 
@@ -176,7 +176,7 @@ def test_progress_is_kept_up(before: tuple[Failure, ...]) -> None:
 
 @pytest.mark.parametrize(
     ("kind", "before", "reason"),
-    [(USER, 1, "NoProgress"), (MEMORY, 1, "NoProgress"), (INFRASTRUCTURE, 30, None), (UNKNOWN, 30, None)],
+    [(USER, 1, "BudgetSpent"), (MEMORY, 1, "BudgetSpent"), (INFRASTRUCTURE, 30, None), (UNKNOWN, 30, None)],
 )
 def test_a_script_without_steps_is_only_held_to_its_budget(kind: FailureClass, before: int, reason: str | None) -> None:
     """Here a missing step does not prove a lack of progress. A repeated user error at the same place does."""

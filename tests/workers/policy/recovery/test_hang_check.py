@@ -111,11 +111,12 @@ def test_the_stacks_decide_who_is_blamed_and_stay_in_the_incident() -> None:
 
 
 def test_the_user_hears_once_of_each_place_that_takes_long() -> None:
-    first = decide_group(ASKED, hung(WORKS, NOW - 3, NOW - 3), NOW).group
+    assert decide_group(ASKED, hung(WORKS, NOW - 3, NOW - 3, age=12), NOW).group.event_log.events == ()
+    first = decide_group(ASKED, hung(WORKS, NOW - 3, NOW - 3, age=62), NOW).group
     (event,) = first.event_log.events
     assert (event.reason, event.rank) == ("LongPause", 1)
-    assert event.message.startswith("rank 1 has been in stuck() (train.py:7) for 12 s; other ranks wait for it")
-    assert decide_group(first, hung(WORKS, NOW - 3, NOW - 3), NOW).group.event_log.events == first.event_log.events
+    assert event.message.startswith("rank 1 has been in stuck() (train.py:7) for 62 s; other ranks wait for it")
+    assert decide_group(first, hung(WORKS, NOW - 3, NOW - 3, age=62), NOW).group.event_log.events == first.event_log.events
 
 
 def test_a_group_that_makes_progress_is_not_ended_and_gets_a_new_stack_request_next_time() -> None:

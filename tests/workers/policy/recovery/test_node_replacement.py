@@ -163,7 +163,7 @@ def test_changed_data_on_a_replacement_ends_the_job_but_on_an_idle_spare_does_no
     ).group
     assert (end.ending.reason, "'a.txt' is gone" in end.ending.message) == ("UserError", True)
     idle = decide_group(trained(Training(NOW - 10)), look(status(0, rank(0)), status(1, rank(1)), inactive_agents=(spare,)), NOW)
-    assert (type(idle.group.state), said(idle)) == (Training, ["NodesChanging"])
+    assert (type(idle.group.state), said(idle)) == (Training, ["NodesChanged"])
 
 
 def test_a_spare_that_cannot_start_is_released_and_not_asked_for_again() -> None:
@@ -172,7 +172,7 @@ def test_a_spare_that_cannot_start_is_released_and_not_asked_for_again() -> None
         before, look(status(0), GONE, inactive_agents=(AgentObservation(2, status(2, ready=False, problem="no torch")),)), NOW
     )
     report = build_node_report(decision.group)
-    assert (decision.actions, said(decision)) == ((ReleaseNode(PLACES[2]),), ["NodesChanging"])
+    assert (decision.actions, said(decision)) == ((ReleaseNode(PLACES[2]),), ["NodesChanged"])
     assert (report.missing, report.shunned, report.held) == (1, {"n2"}, {0, 1, 2})
     late = look(status(0), GONE, released=frozenset({2}), assignment=Assignment((PLACES[2],)))
     assert build_node_report(decide_group(decision.group, late, NOW).group).held == {0, 1}
@@ -303,7 +303,7 @@ def test_an_old_spare_may_restart_its_launcher() -> None:
     warm = decide_group(trained(Training(NOW - 10), given=spec(spare_nodes=1)), look(*training, inactive_agents=(SPARE,)), NOW).group
     cold = look(*training, inactive_agents=(AgentObservation(2, status(2, ready=False)),))
     restarted = decide_group(warm, cold, NOW + 3600)
-    assert (said(restarted), said(decide_group(restarted.group, cold, NOW + 4201))) == ([], ["NodesChanging"])
+    assert (said(restarted), said(decide_group(restarted.group, cold, NOW + 4201))) == ([], ["NodesChanged"])
 
 
 @pytest.mark.parametrize(("texts", "trains_on"), [([], False), ([""], True), ([COPIES_BLOCK], False)])

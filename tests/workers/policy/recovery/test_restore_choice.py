@@ -149,7 +149,7 @@ from workers.policy.recovery.restore_choice import STORAGE_S
             {},
             Ended,
             (),
-            "UnsuitedCheckpoint",
+            "NoValidCheckpoint",
             id="of a newer version",
         ),
         pytest.param(
@@ -217,12 +217,12 @@ def staged_36(*problems: RestoreRejection | None) -> GroupObservation:
 @pytest.mark.parametrize(
     ("problems", "outcome", "reason"),
     [
-        pytest.param((None, RestoreRejection.NO_ROOM), Outcome.LOST, "NoRoomForCheckpoint", id="another node may have room"),
+        pytest.param((None, RestoreRejection.NO_ROOM), Outcome.LOST, "CannotStart", id="another node may have room"),
         pytest.param(
-            (RestoreRejection.UNSUITED, RestoreRejection.UNSUITED), Outcome.FAILED, "UnsuitedCheckpoint", id="of another number of ranks"
+            (RestoreRejection.UNSUITED, RestoreRejection.UNSUITED), Outcome.FAILED, "NoValidCheckpoint", id="of another number of ranks"
         ),
         pytest.param(
-            (RestoreRejection.UNREADABLE, RestoreRejection.NO_ROOM), Outcome.LOST, "NoRoomForCheckpoint", id="the more certain one counts"
+            (RestoreRejection.UNREADABLE, RestoreRejection.NO_ROOM), Outcome.LOST, "CannotStart", id="the more certain one counts"
         ),
     ],
 )
@@ -262,7 +262,7 @@ def test_a_job_does_not_start_from_zero_when_storage_lost_its_checkpoints(given:
 
 def test_a_folder_that_belongs_to_another_ends_the_attempt_with_the_reason() -> None:
     decision = decide_group(group(Restoring(NOW - 10)), idle(folder_refusal="/s belongs to job b"), NOW)
-    assert short(decision) == (Ended, (), "StorageRefused")
+    assert short(decision) == (Ended, (), "CannotStart")
     assert (decision.group.ending.outcome, decision.group.ending.message) == (Outcome.FAILED, "/s belongs to job b")
 
 

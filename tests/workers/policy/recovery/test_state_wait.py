@@ -74,14 +74,14 @@ def stopped(*steps: int, **changes: Any) -> GroupObservation:
         (
             fetching(reports_steps=True),
             waiting(DONE, DONE, end_request=replace(END, save=True)),
-            (Stopping, STOP, "Stopped"),
+            (Stopping, STOP, "Cancelled"),
         ),
         (
             fetching(restore=RestoreOrder(Source.PEER, 40)),
             waiting(None, DONE, end_request=END),
-            (Stopping, STOP, "Stopped"),
+            (Stopping, STOP, "Cancelled"),
         ),
-        (fetching(), waiting(WORKS, DONE, end_request=END), (Stopping, STOP, "Stopped")),
+        (fetching(), waiting(WORKS, DONE, end_request=END), (Stopping, STOP, "Cancelled")),
     ],
 )
 def test_ranks_restore_only_when_all_nodes_are_done(before: Group, seen: GroupObservation, expected: Any) -> None:
