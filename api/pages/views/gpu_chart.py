@@ -30,7 +30,7 @@ def build_node_chart(history: Sequence[GpuSample]) -> charts.Figure | None:
             charts.draw_line(f"GPU {number}", times, values, number or 0, showlegend=not panels)
             for (_, number), values in _list_values(samples, signal).items()
         ]
-        y_axis = {"ticksuffix": unit, "range": [-3, 103] if unit == "%" else None}
+        y_axis = {"ticksuffix": unit} | ({"range": [-3, 103]} if unit == "%" else {})
         if lines:
             panels.append(charts.ChartPanel(signal.capitalize(), lines, 110, y_axis))
     return charts.stack_panels(panels, charts.TIME_AXIS) if panels else None
