@@ -143,6 +143,12 @@ class Hosts:
         self._processes[number].wait(limit_s)
         del self._processes[number]
 
+    def finish_reboots(self) -> None:
+        """Boot the machines that have shut themselves down."""
+        for number, process in [*self._processes.items()]:
+            if process.poll() is not None:
+                self.boot(number)
+
     def change_address(self, number: int, address: str) -> None:
         ip = ("ip", "-n", f"{self._name}-{number}")
         run(*ip, "addr", "flush", "dev", "eth0")

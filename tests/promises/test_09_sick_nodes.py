@@ -77,7 +77,6 @@ def test_the_drill_gpu_moves_a_job_in_one_incident_and_ends_by_itself(tmp_path: 
         assert len(job.incidents()) == 1
 
 
-@pytest.mark.xfail(raises=pytest.RaisesExc(AssertionError, match="the repair has run"), reason="nodes have no repair command yet")
 def test_a_drained_node_runs_its_repair_command_and_returns(tmp_path: Path) -> None:
     with run_cluster(tmp_path, size=1, KEEPSTEP_REPAIR_COMMAND=f"rm {tmp_path}/state/devices/local-1.yaml") as cluster:
         cluster.check_node("local-1")

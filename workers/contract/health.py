@@ -10,10 +10,16 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass
 from enum import StrEnum
+from signal import SIGHUP, SIGKILL, SIGTERM
 
 RECORDED_MARK = "(recorded device)"  # ends the message of a fault that is only played back
 RECORDED_DRILL = "recorded_device"
 GPU_DRILL = "gpu"
+# Variables of a node, with the operator's shell commands.
+CHECK_COMMAND = "KEEPSTEP_CHECK_COMMAND"
+REPAIR_COMMAND = "KEEPSTEP_REPAIR_COMMAND"
+SITE_COMMANDS = (CHECK_COMMAND, REPAIR_COMMAND)
+SITE_CHECK = "site check"  # the subject of the conditions from the first
 
 
 class HealthAction(StrEnum):
@@ -23,6 +29,13 @@ class HealthAction(StrEnum):
     WARN = "warn"  # show it to the operator; the node still takes jobs
     CORDON = "cordon"  # place no new jobs; running ones stay
     DRAIN = "drain"  # also move running jobs away
+
+
+class Remedy(StrEnum):
+    """What a node's repair command should do. A reboot also cures what a reset does."""
+
+    RESET_GPU = "reset_gpu"
+    REBOOT = "reboot"
 
 
 class Severity(StrEnum):
@@ -59,6 +72,13 @@ class Condition:
     latched: bool = False
     is_fatal: bool = False  # see ``NodeFault``; only with the action DRAIN
     drill: str | None = None  # the drill that only plays it
+    repair: Remedy | None = None  # None: it needs a person
+
+    @property
+    def label(self) -> str:
+        """Its shortest name for people: its XID, or else its message as a clause."""
+        code = self.reason.removeprefix("Xid")
+        return f"XID {code}" if code.isdecimal() else self.message.rstrip(".")
 
 
 @dataclass(frozen=True)
@@ -76,25 +96,56 @@ class NodeFault:
     drilled_job: str | None = None
 
 
-def find_node_fault(conditions: Iterable[Condition]) -> NodeFault | None:
-    """Return why jobs must leave a node with these conditions; None if they may stay."""
+def find_main_fault(faults: Iterable[Condition]) -> Condition:
+    """Return the one of a node's faults that tells an operator the most. There must be one."""
 
     def rank(condition: Condition) -> tuple[bool, bool, bool, float]:
-        # One fault often raises several conditions. Its XID tells an operator the most.
-        names_xid = condition.reason.startswith("Xid")
+        names_xid = condition.reason.startswith("Xid")  # one fault often raises several conditions
         return condition.is_fatal, condition.drill is None, names_xid, -condition.since
 
-    draining = (one for one in conditions if one.action is HealthAction.DRAIN)
-    worst = max(draining, key=rank, default=None)
-    return None if worst is None else NodeFault(worst.message, worst.is_fatal, worst.drill)
+    return max(faults, key=rank)
+
+
+def find_node_fault(conditions: Iterable[Condition]) -> NodeFault | None:
+    """Return why jobs must leave a node with these conditions; None if they may stay."""
+    draining = [one for one in conditions if one.action is HealthAction.DRAIN]
+    if not draining:
+        return None
+    worst = find_main_fault(draining)
+    return NodeFault(worst.message, worst.is_fatal, worst.drill)
+
+
+@dataclass(frozen=True)
+class RepairOrder:
+    """Asks the worker ``node_id`` to run its repair command once. ``at`` identifies the order."""
+
+    at: float
+    node_id: str
+    remedy: Remedy
+
+
+@dataclass(frozen=True)
+class RepairResult:
+    """How the command of an order has ended."""
+
+    order_at: float
+    exit_code: int
+    last_line: str
+
+    @property
+    def was_killed(self) -> bool:
+        """Whether SIGHUP, SIGKILL or SIGTERM has ended it. Its shell adds 128 to the signal."""
+        return self.exit_code - 128 in (SIGHUP, SIGKILL, SIGTERM)
 
 
 @dataclass(frozen=True)
 class MonitorOrders:
-    """What people have asked of a node, as far as its monitor must know."""
+    """What the server asks of a node's monitor, with each poll. Times are Unix seconds."""
 
-    ignored: tuple[tuple[str, str], ...] = ()  # type and subject of the conditions they overruled
-    drill_at: float | None = None  # play the drill ``gpu``, which began at this Unix time
+    ignored: tuple[tuple[str, str], ...] = ()  # type and subject of conditions that are overruled
+    drill_at: float | None = None  # play the drill ``gpu``, which began then
+    repair: RepairOrder | None = None
+    repaired_at: float | None = None  # end the older conditions that only a reboot would end
 
 
 @dataclass(frozen=True)
@@ -148,6 +199,9 @@ class HealthReport:
     # "what: why" for each check that cannot work on this node.
     unavailable_checks: tuple[str, ...] = ()
     storage_mount: str = ""  # changes when the storage is mounted, unmounted, read-only or silent
+    commands: tuple[str, ...] = ()  # those of ``SITE_COMMANDS`` that are set on the node
+    site_check_passed_at: float = 0.0  # when the last run that passed began
+    repair_result: RepairResult | None = None
 
 
 class CheckLevel(StrEnum):

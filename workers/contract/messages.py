@@ -30,7 +30,7 @@ from workers.contract.names import short_id
 from workers.contract.protection import ProtectionState
 from workers.contract.timesheet import Timesheet
 
-SCHEMA = 9
+SCHEMA = 10
 
 # The server holds each field of a report to its type. ``sanitizing`` has the limits of those that
 # declare none.

@@ -29,6 +29,7 @@ CONFIG_RANGES = {
     "start_delay_seconds": (0, 3600),
     "check_timeout_seconds": (1, 600),
     "load_seconds": (0.1, 600),
+    "site_check_seconds": (0.05, 86_400),
 }
 RULE_RANGES = {
     "polls": (1, 100_000),

@@ -56,6 +56,7 @@ def merge_reports(reports: Mapping[str, HealthReport]) -> HealthReport:
         # This text only has to change when the storage mount of any worker changes.
         storage_mount=",".join(report.storage_mount for report in all_reports),
         parts=tuple(reports.items()),
+        repair_result=next(filter(None, (report.repair_result for report in all_reports)), None),
     )
 
 

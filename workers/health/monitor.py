@@ -15,6 +15,7 @@ import os
 import queue
 import threading
 import time
+from collections.abc import Callable
 from dataclasses import dataclass, fields, replace
 from importlib.util import find_spec
 
@@ -22,6 +23,8 @@ from keepstep.system.accelerators.vendors import NVIDIA, detect_vendor
 from workers.contract.health import (
     RECORDED_DRILL,
     RECORDED_MARK,
+    SITE_CHECK,
+    SITE_COMMANDS,
     CheckLevel,
     CheckResult,
     CheckStatus,
@@ -31,6 +34,7 @@ from workers.contract.health import (
     HealthReport,
     MonitorOrders,
     NodeFault,
+    RepairResult,
     Usage,
     find_node_fault,
 )
@@ -45,6 +49,8 @@ from workers.health.probes.spot import SpotWatcher
 from workers.health.recording import Recording, play_back_until
 from workers.health.rules import HealthConfig
 from workers.health.signals import ProbeReading
+from workers.health.site_commands import SiteCheck, SiteRepair
+from workers.health.tracking import HealthState
 from workers.network.tcp_ports import PortBlock
 
 NO_ORDERS = MonitorOrders()
@@ -79,17 +85,28 @@ class NodeMonitor:
 
     ``storage``: the URL of the installation's storage.
     ``memory``: the monitor's state from this node's last report, see ``MonitorState``.
+    ``name`` and ``node_id``: the node's name, and its id in Ray.
 
     Every ``now`` is the server's time. For drills, a monitor also plays a recorded device.
     """
 
-    def __init__(self, config: HealthConfig, storage: str, memory: str = "") -> None:
+    def __init__(
+        self,
+        config: HealthConfig,
+        storage: str,
+        memory: str = "",
+        name: str = "",
+        node_id: str = "",
+    ) -> None:
         self._config = config
         self._storage = storage
         self._memory = load_monitor_state(memory)
         self._real = RealDevice(config.probe_timeout_seconds, storage)
         self._has_torch = find_spec("torch") is not None
         self._spot = SpotWatcher(config.cloud, config.metadata_url)
+        self._site_check = SiteCheck(name, config.site_check_seconds, config.check_timeout_seconds)
+        self._site_repair = SiteRepair(name, node_id)
+        self._repair_result: RepairResult | None = None
         self._recorded: RecordedDevice | None = None
         self._failing_checks: tuple[str, ...] = ()
         # For each check, the last process that we killed because it took too long.
@@ -110,8 +127,10 @@ class NodeMonitor:
         """Read the node, and its recorded device if it has one. Takes a few seconds at most."""
         with self._lock:
             self._last_poll = _ServerPoll(now, clock_offset_s, recording, orders, time.monotonic())
-            state = self._memory.real
             rules = self._config.rules
+            if (repaired_at := orders.repaired_at) is not None:
+                self._update_states(lambda state: tracking.apply_repair(state, repaired_at, rules))
+            state = self._memory.real
             # If a condition keeps jobs off the node, an operator may reset its GPUs. That fails
             # while we have them open.
             awaits_repair = any(
@@ -119,8 +138,14 @@ class NodeMonitor:
                 for condition in tracking.list_conditions(state, rules)
             )
             poll = self._real.poll(now, clock_offset_s, release_gpus=awaits_repair)
+            self._site_check.poll(now)
+            if values := self._site_check.values:
+                poll = replace(poll, reading=poll.reading | {"check": {SITE_CHECK: values}})
+            elif not self._site_check.command:  # this ends the conditions of an earlier command
+                poll = replace(poll, reading=poll.reading | {"check": {}})
             self._memory = replace(self._memory, real=tracking.apply_poll(state, poll, rules))
             self._play(recording, now)
+            self._repair_result = self._site_repair.follow(orders.repair)
             return self._answer(now)
 
     def read_fault(self) -> NodeFault | None:
@@ -176,12 +201,12 @@ class NodeMonitor:
     def clear(self, now: float) -> Answer:
         """End all conditions, and return the new report."""
         with self._lock:
-            real, recorded = (
-                tracking.clear_conditions(state, self._config.rules)
-                for state in (self._memory.real, self._memory.recorded)
-            )
-            self._memory = replace(self._memory, real=real, recorded=recorded)
+            self._update_states(lambda state: tracking.clear_conditions(state, self._config.rules))
             return self._answer(now, polled=False)
+
+    def _update_states(self, update: Callable[[HealthState], HealthState]) -> None:
+        memory = self._memory
+        self._memory = replace(memory, real=update(memory.real), recorded=update(memory.recorded))
 
     def _answer(self, now: float, polled: bool = True) -> Answer:
         """Build the report from the current state. ``polled``: we have just read the devices."""
@@ -194,7 +219,9 @@ class NodeMonitor:
             tracking.has_pending_fault(state, rules)
             for state in (monitor_state.real, monitor_state.recorded)
         )
-        settled = polled and not has_pending_fault and all(device.is_complete for device in devices)
+        awaits_site_check = self._site_check.command and self._site_check.values is None
+        is_complete = all(device.is_complete for device in devices) and not awaits_site_check
+        settled = polled and is_complete and not has_pending_fault
         # Merge the devices' readings, which have values by signal and then by subject. The recorded
         # device comes last, so each signal for which it has any values replaces the real one.
         reading = {
@@ -212,10 +239,11 @@ class NodeMonitor:
             _usage(reading),
             settled,
             self._spot.notice(),
-        )
-        unavailable = list_unavailable_checks(self._real.latest, self._has_torch)
-        report = replace(
-            report, unavailable_checks=unavailable, storage_mount=self._real.storage_mount
+            unavailable_checks=list_unavailable_checks(self._real.latest, self._has_torch),
+            storage_mount=self._real.storage_mount,
+            commands=tuple(name for name in SITE_COMMANDS if os.environ.get(name)),
+            site_check_passed_at=self._site_check.passed_at,
+            repair_result=self._repair_result,
         )
         return Answer(next(self._numbers), time.time(), report)
 
@@ -257,6 +285,7 @@ class NodeMonitor:
     def close(self) -> None:
         self._real.close()
         self._spot.close()
+        self._site_check.close()
         self._stop_playing()
 
 

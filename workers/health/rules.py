@@ -14,7 +14,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, Literal
 
-from workers.contract.health import HealthAction
+from workers.contract.health import HealthAction, Remedy
 
 ValueTest = bool | int | str | list[int | str]
 COMPARISONS = {"<": operator.lt, "<=": operator.le, ">": operator.gt, ">=": operator.ge}
@@ -50,6 +50,7 @@ class Rule:
     reason: str = ""
     enforce: bool = False
     fatal: bool = False
+    repair: Remedy | None = None
     latch: Literal["no", "until_reboot", "until_cleared"] = "no"
     overrules: bool = False
     # for signals that are polled
@@ -71,6 +72,7 @@ class HealthConfig:
     start_delay_seconds: float
     check_timeout_seconds: float
     load_seconds: float
+    site_check_seconds: float
     rules: dict[str, Rule]
     minimum_gb_per_second: dict[str, float] = field(default_factory=dict)
     cloud: Literal["auto", "none", "aws", "google", "azure"] = "auto"

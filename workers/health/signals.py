@@ -46,6 +46,7 @@ SIGNALS = {
         "exclusive needs_no_recovery",
     ),
     "probe": _declare_values("failures timeouts gpus_known", "name error events_error"),
+    "check": _declare_values("exit_code", "line", "timed_out"),
     "xid": _declare_values("code", "line", "known_gpu"),
     "kernel": _declare_values(texts="line"),
 }

@@ -167,6 +167,20 @@ def _apply_reboot(state: HealthState, boot_id: str, rules: HealthRules) -> Healt
     )
 
 
+def apply_repair(state: HealthState, repaired_at: float, rules: HealthRules) -> HealthState:
+    """End the conditions from before a repair that wait for a reboot. A reset cures them too."""
+    cured = {
+        (name, subject)
+        for (name, subject), onset in _keep_types(state.onsets, rules).items()
+        if rules[name].latch == "until_reboot" and onset.since <= repaired_at
+    }
+    return replace(
+        state,
+        onsets={key: onset for key, onset in state.onsets.items() if key not in cured},
+        events={key: times for key, times in state.events.items() if key not in cured},
+    )
+
+
 def _derive_signals(state: HealthState, poll: HealthPoll) -> tuple[HealthState, list[HealthSignal]]:
     """Return the updated state, and the polled signals with their rates and shortfalls.
 
@@ -451,6 +465,7 @@ def list_conditions(state: HealthState, rules: HealthRules) -> list[Condition]:
                 onset.evidence,
                 latched=rule.latch != "no",
                 is_fatal=deciding_rule.fatal and action is HealthAction.DRAIN,
+                repair=deciding_rule.repair,
             )
         )
     return conditions

@@ -10,6 +10,7 @@ from collections.abc import Iterable, Mapping
 from fnmatch import fnmatchcase
 
 from keepstep.common.validation.secret_detection import has_url_secret
+from workers.contract.health import SITE_COMMANDS
 from workers.system.ray_token import TOKEN
 
 INHERIT_ENV = "KEEPSTEP_INHERIT_ENV"  # more names or patterns, separated by commas
@@ -57,7 +58,7 @@ def list_withheld(variables: Mapping[str, str]) -> list[str]:
     added = variables.get(INHERIT_ENV, "").replace(",", " ").split()
 
     def is_inherited(name: str) -> bool:
-        if name == TOKEN:  # it means root on every node
+        if name in (TOKEN, *SITE_COMMANDS):  # root on every node; perhaps a password of its BMC
             return False
         if name in added or matches_any(name, _EVEN_IF_LOGIN):
             return True

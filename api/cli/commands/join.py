@@ -16,11 +16,14 @@ import typer
 
 from api.cli.commands.machine import (
     AddressOption,
+    CheckCommandOption,
     CpusOption,
     GpusOption,
     LabelsOption,
     MemoryOption,
     NodeNameOption,
+    RepairCommandOption,
+    name_commands,
     parse_labels,
     run_node,
 )
@@ -57,6 +60,8 @@ def join(
     gpus: GpusOption = None,
     memory_gb: MemoryOption = None,
     label: LabelsOption = None,
+    repair_command: RepairCommandOption = None,
+    check_command: CheckCommandOption = None,
     service: ServiceOption = False,
     as_json: AsJson = False,
     state_dir: NodeStateDir = None,
@@ -75,7 +80,8 @@ def join(
 
     say = (lambda _: None) if as_json else show.print_remark
     folder = _choose_service_folder(state_dir) if service else state_folder(state_dir)
-    machine = MachineOptions(address, cpus, gpus, memory_gb, labels=parse_labels(label), name=name)
+    commands = name_commands(repair_command, check_command)
+    machine = MachineOptions(address, cpus, gpus, memory_gb, parse_labels(label), name, commands)
     join_token = token or os.environ.get(TOKEN_VARIABLE, "")
     if url is not None and service and systemd.is_running(units.NODE):
         # The node service already runs, and gets a new cluster or new options.

@@ -13,6 +13,7 @@ import typer
 from keepstep.cli.commands.options import AsJson
 from keepstep.cli.output import show
 from keepstep.client.errors import SettingsError
+from workers.contract.health import CHECK_COMMAND, REPAIR_COMMAND
 
 if TYPE_CHECKING:
     from orchestrator.cluster.processes.ray_node import NodeOptions, RunningNode
@@ -79,6 +80,26 @@ LabelsOption = Annotated[
         help=(
             "Label NAME=VALUE of this node. Can be repeated. "
             "gpu_type=NAME replaces the GPU type that Ray finds."
+        ),
+    ),
+]
+RepairCommandOption = Annotated[
+    str | None,
+    typer.Option(
+        metavar="COMMAND",
+        help=(
+            "Shell command that repairs this machine once a fault has drained it. "
+            f"Default: {REPAIR_COMMAND}, or none."
+        ),
+    ),
+]
+CheckCommandOption = Annotated[
+    str | None,
+    typer.Option(
+        metavar="COMMAND",
+        help=(
+            "Shell command that checks this machine each minute. If it fails, the node gets no "
+            f"new jobs. Default: {CHECK_COMMAND}, or none."
         ),
     ),
 ]
@@ -183,6 +204,12 @@ def run_node(
         sys.stderr.flush()
 
     NodeSupervisor(options, announce, say).run()
+
+
+def name_commands(repair_command: str | None, check_command: str | None) -> dict[str, str]:
+    """Return the given ones of these two options as variables. An empty one turns it off."""
+    given = {REPAIR_COMMAND: repair_command, CHECK_COMMAND: check_command}
+    return {name: command for name, command in given.items() if command is not None}
 
 
 def parse_labels(texts: list[str] | None) -> dict[str, str]:

@@ -21,6 +21,7 @@ import psutil
 import typer
 
 from api import server_record
+from api.cli.commands.machine import CheckCommandOption, RepairCommandOption, name_commands
 from api.cli.commands.settings import load_settings
 from api.cli.service import systemd
 from keepstep.cli.commands.nodes import show_invitation
@@ -86,6 +87,8 @@ def up(
             )
         ),
     ] = None,
+    repair_command: RepairCommandOption = None,
+    check_command: CheckCommandOption = None,
     service: ServiceOption = False,
     as_json: AsJson = False,
     state_dir: StateDir = None,
@@ -98,6 +101,7 @@ def up(
     With --host, the server uses HTTPS, and other machines can join until `keepstep down`. They all
     need the same --storage.
     """
+    os.environ.update(name_commands(repair_command, check_command))  # for the cluster and --service
     if service:
         systemd.require_root_and_systemd()
         from api.cli.service.server import choose_state_dir

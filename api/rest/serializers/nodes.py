@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import Any, cast
 
 from pydantic import TypeAdapter
 
@@ -65,6 +66,8 @@ def _serialize_node(
             for condition in record.conditions
         ],
         unavailable_checks=list(record.unavailable_checks),
+        commands=list(record.commands),
+        repair=cast(Any, record.repair_state),
         pending_check=record.pending_check.level.value if record.pending_check else None,
         last_check=_serialize_check(record.last_check) if record.last_check else None,
         usage=_USAGE.dump_python(usage, mode="json") if usage and record.reachable else None,

@@ -158,6 +158,7 @@ def _list_node_facts(node_info: Node) -> list[tuple[str, Any]]:
     for condition in node_info["conditions"]:
         facts += _describe_condition(condition)
     facts += [("not checked", text) for text in node_info["unavailable_checks"]]
+    facts += [("has", variable) for variable in node_info["commands"]]
     facts.append(("last check", _describe_check(node_info["last_check"])))
     return facts
 

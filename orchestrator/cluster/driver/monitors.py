@@ -433,7 +433,7 @@ class RayMonitors:
                 namespace=monitor_namespace(ray.get_runtime_context().namespace),
                 scheduling_strategy=on_node,
             )
-            .remote(settings.config, settings.storage, memory)
+            .remote(settings.config, settings.storage, memory, node.name, node.node_id)
         )
 
     def _poll(

@@ -39,6 +39,8 @@ class ClusterRecord:
     # The IP address and port at which other machines join. Without them, it stays on loopback.
     host: str = ""
     port: int = 0
+    # The operator's check and repair, by the names of their variables.
+    commands: Mapping[str, str] = field(default_factory=dict)
 
     @property
     def ray_variables(self) -> dict[str, str]:

@@ -98,4 +98,5 @@ def _build_environment(state_dir: Path, cluster: ClusterRecord) -> dict[str, str
     timeout = os.environ.get(HEALTH_TIMEOUT)
     if timeout:
         added[HEALTH_TIMEOUT] = timeout
+    added |= cluster.commands
     return inherited | cluster.ray_variables | folder_variables(cluster) | added

@@ -17,6 +17,7 @@ It outlives the server, which finds it again through the state folder.
 from __future__ import annotations
 
 import logging
+import os
 import secrets
 import tempfile
 import time
@@ -62,6 +63,7 @@ from orchestrator.cluster.processes.cluster_starter import (
 from orchestrator.cluster.session import START_S
 from orchestrator.errors import Unavailable
 from orchestrator.saved_options import save_network
+from workers.contract.health import SITE_COMMANDS
 from workers.system import ray_tls
 from workers.system.private_files import is_own_folder, make_private, remove_own
 from workers.system.processes import clean_up_group, remove_home
@@ -134,6 +136,7 @@ def _try_start(state_dir: Path, wanted: ClusterRecord, deadline: float) -> Clust
         token=wanted.token or secrets.token_hex(32),
         temp_dir=temp_dir,
         version=own_version(),
+        commands=_read_commands(),
     )
     # Save the id before the first process starts, so that the remains of a crash can be found.
     save_cluster(state_dir, cluster)
@@ -154,6 +157,10 @@ def _try_start(state_dir: Path, wanted: ClusterRecord, deadline: float) -> Clust
         raise
     save_cluster(state_dir, cluster)  # the address marks it as started
     return cluster
+
+
+def _read_commands() -> dict[str, str]:
+    return {name: os.environ[name] for name in SITE_COMMANDS if name in os.environ}
 
 
 def find_cluster(state_dir: Path) -> ClusterRecord | None:
@@ -232,7 +239,7 @@ class EmbeddedCluster:
         return cluster.address, cluster.ray_variables
 
     def _require_wanted_settings(self, cluster: ClusterRecord) -> None:
-        """Raise SettingsError if the cluster lacks the size or labels that the user has given."""
+        """Raise SettingsError if the cluster differs from what the user has asked for."""
         for option, wanted, actual in (
             ("nodes", self._nodes, cluster.nodes),
             ("gpus-per-node", self._gpus_per_node, cluster.gpus_per_node),
@@ -242,6 +249,12 @@ class EmbeddedCluster:
                 raise SettingsError(
                     f"{option}: the running cluster has {shown}, not {wanted}; "
                     f"leave out `--{option}`, or first run `keepstep down`"
+                )
+        for name, command in _read_commands().items():
+            if command != cluster.commands.get(name, ""):
+                raise SettingsError(
+                    f"{name}: the running cluster has another command, or none; "
+                    "to change it, first run `keepstep down`"
                 )
         if self._labels not in (None, cluster.labels):
             raise SettingsError(

@@ -45,6 +45,7 @@ class MachineOptions:
     None: all that this process may use, but only 80 % of that memory.
 
     ``name``: of its node; None: the host's name. Raises SettingsError if it is invalid.
+    ``commands``: the operator's check and repair, by the names of their variables.
     """
 
     address: str | None = None
@@ -53,6 +54,7 @@ class MachineOptions:
     memory_gb: float | None = None
     labels: Mapping[str, str] = field(default_factory=dict)
     name: str | None = None
+    commands: Mapping[str, str] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
         if self.name is not None:
@@ -99,7 +101,7 @@ def run_ray_node(
     Raises Unavailable if the node cannot start, or if one of Ray's processes ends.
     """
     drain_s = read_drain_seconds()
-    os.environ.update(options.variables)
+    os.environ.update({**options.variables, **options.machine.commands})
     for name, value in (ray_environment(token=None) | NODE_SETTINGS).items():
         os.environ.setdefault(name, value)  # before Ray is imported
     dead_processes = []

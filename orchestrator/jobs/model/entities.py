@@ -8,7 +8,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
 
-from keepstep.protocol.reasons import CONTROL
+from keepstep.protocol.reasons import CONTROL, Reason
 from orchestrator.accounts.model.projects import DEFAULT_PROJECT
 from orchestrator.costs.model.cost_limits import CostLimit
 from orchestrator.costs.model.periods import AttemptMeter, WaitTimes
@@ -153,6 +153,11 @@ class Job:
         if self.spec.preemptible == "auto":
             return self.scheduling.can_resume is True and self.spec.restart.enabled
         return self.spec.preemptible
+
+    def cannot_save(self, now: float) -> bool:
+        """Return whether it waits for its storage, or has recently failed to make room."""
+        has_refused = (self.scheduling.stays_until or 0.0) > now
+        return has_refused or self.reason == Reason.STORAGE_UNAVAILABLE
 
     @property
     def stored_step(self) -> int | None:
@@ -304,6 +309,8 @@ class ClusterView:
     nodes_without_storage: frozenset[str] = frozenset()
     # Id of a node that KeepStep drains -> its fault.
     fault_by_node: dict[str, NodeFault] = field(default_factory=dict)
+    # Id of a node that jobs must leave for a repair -> the name of the node that needs it.
+    repair_by_node: dict[str, str] = field(default_factory=dict)
     idle_gpus: dict[str, IdleGpus] = field(default_factory=dict)  # by job id
     scheduler_config: SchedulerConfig = field(default_factory=SchedulerConfig)
     awaited_jobs: dict[str, AwaitedJob] = field(default_factory=dict)  # that ``jobs`` await

@@ -15,8 +15,11 @@ from enum import StrEnum
 from typing import Any
 
 from orchestrator.nodes.model.node import DesiredNodeState, Node, NodeState
+from orchestrator.nodes.model.repairs import Repair, RepairState
 from workers.contract.health import (
+    CHECK_COMMAND,
     GPU_DRILL,
+    REPAIR_COMMAND,
     CheckLevel,
     CheckResult,
     CheckStatus,
@@ -94,6 +97,8 @@ class NodeReason(StrEnum):
     CLEARED = "Cleared"
     CHECK_REQUESTED = "CheckRequested"
     CHECK_ENDED = "CheckEnded"
+    REPAIR_STARTED = "RepairStarted"
+    NEEDS_ACTION = "NeedsAction"  # its repair is blocked, or has failed
     BREAKER_TRIPPED = "BreakerTripped"
     BREAKER_RESET = "BreakerReset"
     NO_NODE_LEFT = "NoNodeLeft"
@@ -244,6 +249,9 @@ class NodeRecord:
     unavailable_checks: tuple[str, ...] = ()  # see ``HealthReport``
     drill_at: float | None = None  # since when its monitor should play the drill ``gpu``
     drilled_job: str | None = None  # id of the job that the newest such drill was for
+    commands: tuple[str, ...] = ()  # see ``HealthReport``
+    repair: Repair | None = None  # that of its current quarantine
+    repairs: tuple[Repair, ...] = ()  # the last ones whose command ran, oldest first
 
     @property
     def workers(self) -> tuple[Node, ...]:
@@ -362,11 +370,41 @@ class NodeRecord:
         )
 
     @property
+    def reported_faults(self) -> list[Condition]:
+        """The faults that its monitor reports, without those of drills."""
+        return [
+            fault
+            for fault in self.faults
+            if fault in self.monitor_conditions and fault.drill != GPU_DRILL
+        ]
+
+    @property
     def needs_repair(self) -> bool:
-        """Whether its monitor reports a fault that is no drill. No check can overrule that."""
-        return any(
-            fault in self.monitor_conditions and fault.drill != GPU_DRILL for fault in self.faults
-        )
+        """Whether it has a fault that no check can overrule."""
+        return bool(self.reported_faults)
+
+    @property
+    def has_repair_command(self) -> bool:
+        return REPAIR_COMMAND in self.commands
+
+    @property
+    def has_check_command(self) -> bool:
+        return CHECK_COMMAND in self.commands
+
+    @property
+    def repair_state(self) -> RepairState | None:
+        return self.repair.state if self.repair else None
+
+    @property
+    def is_under_repair(self) -> bool:
+        """Whether a repair is between its turn and its end."""
+        is_closed = self.repair is not None and self.repair.closes_machine
+        return is_closed or self.repair_state is RepairState.VERIFYING
+
+    @property
+    def heals_itself(self) -> bool:
+        """Whether its repair goes on without a person."""
+        return self.repair is not None and not self.repair.needs_person
 
 
 @dataclass(frozen=True)

@@ -9,7 +9,10 @@ from enum import StrEnum
 
 from orchestrator.nodes.model.node import DesiredNodeState
 from orchestrator.nodes.model.records import ClusterAlarms, NodeReason, NodeRecord, QuarantineState
+from orchestrator.nodes.model.repairs import RepairState
 from orchestrator.nodes.rules.quarantine import MAX_RETURNS, count_returns, probation_ends_at
+from orchestrator.nodes.rules.repairs import choose_remedy
+from workers.contract.health import find_main_fault
 
 ALARM_MESSAGES = {
     NodeReason.BREAKER_TRIPPED: (
@@ -86,6 +89,18 @@ QUARANTINE_GUIDANCE = {
     QuarantineState.CHECKING: Guidance("KeepStep is checking it under load"),
     QuarantineState.DRILL: Guidance("The drill ends by itself, seconds after its jobs have left"),
 }
+REPAIR_GUIDANCE = {
+    RepairState.WAITING: Guidance("KeepStep repairs it once it has no jobs, and has its turn"),
+    RepairState.BLOCKED: Guidance(
+        "KeepStep does not repair it, because {problem}", AFTER_REPAIR, needs_action=True
+    ),
+    RepairState.EVACUATING: Guidance("KeepStep repairs it once the affected jobs have saved"),
+    RepairState.RUNNING: Guidance("Its repair command is running"),
+    RepairState.VERIFYING: Guidance("It has been repaired, and returns once it passes a check"),
+    RepairState.FAILED: Guidance(
+        "KeepStep has given up, because {problem}", AFTER_REPAIR, needs_action=True
+    ),
+}
 
 
 @dataclass(frozen=True)
@@ -93,6 +108,7 @@ class NodeAdvice:
     """A node's status, explained to its operator.
 
     ``since``: Unix seconds. The texts are whole sentences; None: there is nothing to say.
+    ``headline``: what a person must do, or what KeepStep does instead, in a few words.
     """
 
     status: NodeStatus
@@ -101,6 +117,7 @@ class NodeAdvice:
     next_step: str | None = None
     remedy: str | None = None
     needs_action: bool = False
+    headline: str | None = None
 
 
 def raised_alarms(alarms: ClusterAlarms, head: NodeRecord | None) -> list[tuple[str, str, float]]:
@@ -111,8 +128,10 @@ def raised_alarms(alarms: ClusterAlarms, head: NodeRecord | None) -> list[tuple[
     }
     raised = [(one.value, ALARM_MESSAGES[one], at) for one, at in starts.items() if at is not None]
     # A head without jobs is in no list of nodes, but all jobs depend on it.
-    if head and head.seen.is_server and head.problems:
-        worst = head.problems[0]
+    # It needs no GPUs. A node on the same machine reports their faults.
+    problems = head.problems if head and head.seen.is_server else []
+    worst = next((problem for problem in problems if not problem.is_fatal), None)
+    if head and worst:
         details = _join_sentences(worst.message, worst.remedy, AFTER_REPAIR.format(node=head.name))
         message = f"The cluster's head at {head.seen.address} has a problem: {details}"
         raised.append((HEAD_UNHEALTHY, message, worst.since))
@@ -124,7 +143,11 @@ def explain_node(record: NodeRecord, busy: bool, alarms: ClusterAlarms, now: flo
     guidance = _choose_guidance(record, alarms)
     status, since = _find_status(record, busy, now)
     is_out = record.reachable and record.cordon is not None
-    fields = {"node": shlex.quote(record.name), "when": _say_when_checked(record, busy, now)}
+    fields = {
+        "node": shlex.quote(record.name),
+        "when": _say_when_checked(record, busy, now),
+        "problem": record.repair.problem if record.repair else "",
+    }
     is_drill = record.quarantine_state is QuarantineState.DRILL
     problem = record.problems[0] if record.problems and not is_drill else None
     remedy = _join_sentences(
@@ -139,11 +162,34 @@ def explain_node(record: NodeRecord, busy: bool, alarms: ClusterAlarms, now: flo
         _say_what_jobs_do(record, busy) if is_out else "", guidance.next_step.format(**fields)
     )
     why = _join_sentences(*_list_causes(record))
-    return NodeAdvice(status, since, why, next_step, remedy, guidance.needs_action)
+    if record.heals_itself and not record.manual:
+        remedy = None
+    headline = _write_headline(record, guidance)
+    return NodeAdvice(status, since, why, next_step, remedy, guidance.needs_action, headline)
+
+
+def _write_headline(record: NodeRecord, guidance: Guidance) -> str | None:
+    repair = record.repair
+    if repair and guidance.needs_action:
+        return _join_sentences(f"Repair {record.name} yourself ({repair.fault}): {repair.problem}")
+    if repair and record.heals_itself:
+        return f"KeepStep is repairing {record.name} ({repair.fault})."
+    if not guidance.needs_action:
+        return None
+    if not record.reachable:
+        cause = "it was shut down" if record.is_shut_down else "it left the cluster"
+        return f"Start {record.name} again ({cause})."
+    verb = "Reboot" if choose_remedy(record) else "Look at"
+    if problems := record.faults or record.problems[:1]:
+        return f"{verb} {record.name} ({find_main_fault(problems).label})."
+    return f"{verb} {record.name} (it has not passed a check since its fault)."
 
 
 def _choose_guidance(record: NodeRecord, alarms: ClusterAlarms) -> Guidance:
     state = record.quarantine_state
+    is_second_try = state is QuarantineState.CHECKING and not record.heals_itself
+    if record.repair and not is_second_try:
+        return REPAIR_GUIDANCE[record.repair.state]
     if not record.reachable:
         return ABSENT_AND_CORDONED if record.cordon else ABSENT
     if record.is_shutting_down:

@@ -15,6 +15,7 @@ from orchestrator.jobs.model.entities import ClusterView, Job
 from orchestrator.nodes.model.node import DesiredNodeState, Node, NodeState
 from orchestrator.nodes.model.records import NodeRecord
 from orchestrator.nodes.rules.checks import is_blocking_jobs
+from orchestrator.nodes.rules.repairs import list_hit_nodes
 from orchestrator.nodes.rules.suspects import FLAPS, count_losses
 from orchestrator.scheduling.model.outcomes import JobPlacement, WaitExplanation
 from orchestrator.scheduling.model.resources import (
@@ -37,7 +38,7 @@ def apply_cordons(
     """Return ``cluster`` with the cordons, checks and faults that the nodes' ``records`` have.
 
     The result also names the nodes for whose check new jobs wait, those without the shared storage,
-    and the ``sick`` ones that KeepStep drains for a fault.
+    those that KeepStep drains for a fault, and those that it closes for a repair.
     """
     if cluster.nodes is None:
         return cluster
@@ -45,6 +46,12 @@ def apply_cordons(
     in_check = set()
     without_storage = set()
     sick = {}
+    repair_by_name = {
+        hit.name: record.name
+        for record in records.values()
+        if record.repair and record.repair.closes_machine
+        for hit in list_hit_nodes(record, records.values())
+    }
     for node in cluster.nodes:
         record = records.get(node.name)
         if record is None:
@@ -61,6 +68,7 @@ def apply_cordons(
         desired = record.desired
         if record.lacks_storage:
             without_storage.add(node.id)
+        if record.lacks_storage or node.name in repair_by_name:
             desired = desired if record.cordon else DesiredNodeState.CORDONED
         if desired is not DesiredNodeState.SCHEDULABLE:
             node = replace(node, desired=desired, deadline=record.deadline)
@@ -71,6 +79,9 @@ def apply_cordons(
         nodes_in_check=frozenset(in_check),
         fault_by_node=sick,
         nodes_without_storage=frozenset(without_storage),
+        repair_by_node={
+            one.id: repair_by_name[one.name] for one in nodes if one.name in repair_by_name
+        },
     )
 
 
@@ -162,7 +173,7 @@ def name_closed_nodes(
         if head_stops:
             return "the cluster's head is shutting down; "
         suitable = [node for node in closed if _is_suitable(node, requirements)]
-        return _describe_closed_nodes(suitable, cluster.nodes_without_storage)
+        return _describe_closed_nodes(suitable, cluster)
 
     explained = dict(answers)
     for request in requests:
@@ -173,13 +184,15 @@ def name_closed_nodes(
     return explained
 
 
-def _describe_closed_nodes(nodes: Sequence[Node], without_storage: Collection[str]) -> str:
+def _describe_closed_nodes(nodes: Sequence[Node], cluster: ClusterView) -> str:
     """Say why each of these nodes takes no jobs, with one clause per reason."""
     names_by_state: dict[str, dict[str, None]] = {}
     for node in nodes:
         if node.shuts_down:
             state = "shutting down"
-        elif node.id in without_storage:
+        elif node.id in cluster.repair_by_node:
+            state = f"closed while KeepStep repairs {cluster.repair_by_node[node.id]}"
+        elif node.id in cluster.nodes_without_storage:
             state = NOT_SHARED
         elif node.desired is not DesiredNodeState.SCHEDULABLE:
             state = "cordoned, see `keepstep node list`"

@@ -102,7 +102,7 @@ def _apply_ray_listing(change: NodeChange, listed: Sequence[Node], same_cluster:
     if change.record.seen.is_server:  # a head that runs no jobs gets neither events nor losses
         return
     lost = [worker for worker in gone if not worker.shuts_down]
-    if lost and same_cluster:
+    if lost and same_cluster and not old.is_under_repair:
         change.set(losses=(*old.losses, change.now))
         what = f"its worker at {lost[0].address}" if living else "it"
         change.log(NodeReason.LOST, f"{what} left the cluster")
@@ -186,6 +186,8 @@ def apply_health_report(change: NodeChange, report: HealthReport) -> None:
     change.set(monitor_conditions=report.conditions, monitor_memory=report.memory, ignored=ignored)
     if report.settled:  # the monitor has run for a few polls
         change.set(unavailable_checks=report.unavailable_checks)
+    if report.settled or report.commands:
+        change.set(commands=report.commands)
     if report.settled or report.storage_mount:
         change.set(storage_mount=report.storage_mount)
     _apply_cloud_notice(change, report)

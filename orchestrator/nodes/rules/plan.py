@@ -1,4 +1,4 @@
-"""Makes one plan for all nodes: takes in the news, then cordons, checks and takes back. PURE.
+"""Makes one plan for all nodes: takes in the news, then cordons, repairs and checks. PURE.
 
 A circuit breaker stops automatic cordons once they have hit half of the nodes in a short time. So
 many faults at once usually have one cause, or come from a wrong rule. It never holds back a fatal
@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import cached_property
 
 from orchestrator.jobs.model.entities import Job
 from orchestrator.nodes.model.node import Node
@@ -26,6 +27,8 @@ from orchestrator.nodes.rules.advice import ALARM_MESSAGES
 from orchestrator.nodes.rules.availability import find_needed_nodes
 from orchestrator.nodes.rules.observation import apply_health_report, is_forgotten, observe_nodes
 from orchestrator.nodes.rules.quarantine import advance_quarantine
+from orchestrator.nodes.rules.repairs import RepairFacts, advance_repairs
+from orchestrator.nodes.rules.tenants import Tenant
 from workers.contract.health import CheckResult, HealthReport
 from workers.contract.messages import Incident
 
@@ -42,7 +45,7 @@ class NodePlanInput:
     records: Mapping[str, NodeRecord]
     nodes: Sequence[Node]
     alarms: ClusterAlarms = field(default_factory=ClusterAlarms)
-    busy: Collection[str] = ()  # Ray ids of the nodes that jobs hold
+    tenants: Sequence[Tenant] = ()
     reports: Mapping[str, HealthReport] = field(default_factory=dict)
     # Recent ones that blame a node, with their ids, oldest first.
     incidents: Sequence[tuple[int, Incident]] = ()
@@ -52,6 +55,11 @@ class NodePlanInput:
     bundles: Mapping[str, str | None] = field(default_factory=dict)  # by job id
     jobs: Sequence[Job] = ()
     checked_first: Collection[str] = ()  # nodes that need a check before their first job
+
+    @cached_property
+    def busy(self) -> set[str]:
+        """The Ray ids of the nodes that jobs hold."""
+        return {node_id for tenant in self.tenants for node_id in tenant.node_ids}
 
 
 @dataclass(frozen=True)
@@ -75,7 +83,7 @@ class NodePlan:
 def plan_nodes(world: NodePlanInput, now: float) -> NodePlan:
     """Take in the news about all nodes, decide about cordons and checks, and return what to save.
 
-    The work to do afterwards is in the records: their pending checks and clears.
+    The work to do afterwards is in the records: their pending checks, clears and repairs.
     """
     changes = observe_nodes(world.records, world.nodes, now)
     for name, change in changes.items():
@@ -86,7 +94,11 @@ def plan_nodes(world: NodePlanInput, now: float) -> NodePlan:
         if name in world.checked and change.record.pending_check:
             checks.finish_check(change, world.checked[name], change.record.is_held(world.busy))
     _give_strikes(changes.values(), world)
-    is_tripped = _judge_workers([c for c in changes.values() if c.record.seen.cpus > 0], world, now)
+    workers = [change for change in changes.values() if change.record.seen.cpus > 0]
+    needed = find_needed_nodes([change.record for change in workers], world.jobs, now)
+    is_tripped = _judge_workers(workers, needed, world, now)
+    facts = RepairFacts(world.reports, world.tenants, world.jobs, needed, is_tripped)
+    advance_repairs([*changes.values()], facts)
     records = [change.record for change in changes.values()]
     alarms, events = _update_alarms(records, world.alarms, is_tripped, now)
     listed_names = {node.name for node in world.nodes}
@@ -112,10 +124,11 @@ def _give_strikes(changes: Collection[NodeChange], world: NodePlanInput) -> None
                 suspects.blame_for_avoidance(change, job, avoided)
 
 
-def _judge_workers(workers: Sequence[NodeChange], world: NodePlanInput, now: float) -> bool:
+def _judge_workers(
+    workers: Sequence[NodeChange], needed: Collection[str], world: NodePlanInput, now: float
+) -> bool:
     """Decide about each node's quarantine and check. Return whether the breaker is tripped."""
     records = [change.record for change in workers]
-    needed = find_needed_nodes(records, world.jobs, now)
     excused = suspects.find_excused_programs(records)
     size = sum(record.reachable for record in records)
     open_count = sum(record.takes_jobs for record in records)
@@ -173,7 +186,8 @@ def _update_alarms(
         reasons.append(NodeReason.BREAKER_RESET)
     # A cluster that people have closed raises no alarm.
     is_any_kept_out = any(one.automatic or (one.is_worker and one.lacks_storage) for one in records)
-    is_no_node_left = is_any_kept_out and not any(record.takes_jobs for record in records)
+    is_any_left = any(record.takes_jobs or record.heals_itself for record in records)
+    is_no_node_left = is_any_kept_out and not is_any_left
     if is_no_node_left and old.no_node_since is None:
         changed["no_node_since"] = now
         reasons.append(NodeReason.NO_NODE_LEFT)

@@ -29,6 +29,7 @@ from orchestrator.nodes.model.records import (
     QuarantineState,
     ServerCondition,
 )
+from orchestrator.nodes.model.repairs import RepairState
 from orchestrator.nodes.rules.checks import PROBATION_S, RETRY_S, NodeFacts, retry_check_at
 from workers.contract.health import GPU_DRILL, CheckLevel, Condition, HealthAction
 
@@ -93,6 +94,8 @@ def _has_passed(record: NodeRecord, quarantine: Quarantine) -> bool:
 
 
 def _is_check_due(record: NodeRecord, facts: NodeFacts, now: float) -> bool:
+    if record.repair_state is RepairState.RUNNING:
+        return False
     if record.pending_check:  # a person may ask for it sooner
         return record.pending_check.level is CheckLevel.LOAD
     # A monitor that is not settled is too new to have found the faults that take a few polls.
@@ -108,6 +111,8 @@ def probation_ends_at(record: NodeRecord, is_needed: bool = False) -> float:
     because a check may miss its fault. ``is_needed``: a job cannot do without the node.
     """
     assert record.automatic is not None
+    if record.repair_state is RepairState.VERIFYING:  # repairs have their own limits
+        return retry_check_at(record)
     returns = count_returns(record)
     is_flapping = record.has_condition(ServerCondition.FLAPPING) and not is_needed
     if is_flapping or record.has_condition(ServerCondition.SUSPECT):

@@ -21,12 +21,13 @@ from orchestrator.cluster.backends import MonitorBackend
 from orchestrator.errors import Unavailable
 from orchestrator.event_log import log_node_events
 from orchestrator.jobs.model.entities import ClusterView
-from orchestrator.jobs.model.states import AttemptState
 from orchestrator.nodes.model.node import Node
 from orchestrator.nodes.model.records import DAY, CheckTrigger, NodeRecord, PendingCheck
 from orchestrator.nodes.rules.availability import apply_cordons
 from orchestrator.nodes.rules.checks import includes_network
 from orchestrator.nodes.rules.plan import NodePlanInput, plan_nodes
+from orchestrator.nodes.rules.repairs import build_monitor_orders
+from orchestrator.nodes.rules.tenants import list_tenants
 from orchestrator.nodes.service.usage_meter import UsageMeter
 from orchestrator.nodes.store.nodes import SqlNodes
 from orchestrator.storage.node_check import SharedStorageCheck
@@ -35,7 +36,6 @@ from workers.contract.health import (
     CheckResult,
     CheckStatus,
     HealthReport,
-    MonitorOrders,
 )
 from workers.contract.messages import Incident
 from workers.health.machine_reports import merge_checks
@@ -116,12 +116,7 @@ class NodePass:
         now: float,
     ) -> NodePlanInput:
         """Collect the input of the node rules from the monitors and the database."""
-        busy_node_ids = {
-            place.node_id
-            for attempt in cluster.attempts.values()
-            if attempt.state is not AttemptState.ENDED
-            for place in attempt.nodes
-        }
+        tenants = list_tenants(cluster, now)
         incidents = self._store.blaming(self._last_settled_incident_id, now - DAY)
         # A job that has just failed may have found a fault that our last reports lack.
         has_new_incident = bool(incidents) and incidents[-1][0] != self._newest_incident_id
@@ -138,7 +133,6 @@ class NodePass:
             records=records,
             nodes=nodes,
             alarms=self._store.alarms(),
-            busy=busy_node_ids,
             reports=self._reports,
             incidents=incidents,
             checked=check_results,
@@ -146,6 +140,7 @@ class NodePass:
             bundles={job.id: job.spec.bundle for job in cluster.jobs},
             jobs=cluster.jobs,
             checked_first=remote | with_gpus if self._monitors else (),
+            tenants=tenants,
         )
 
     def _skip_settled_incidents(
@@ -177,11 +172,7 @@ class NodePass:
                     for name, record in records.items()
                     if record.monitor_memory
                 },
-                {
-                    name: MonitorOrders(record.ignored, record.drill_at)
-                    for name, record in records.items()
-                    if record.ignored or record.drill_at is not None
-                },
+                build_monitor_orders(records.values()),
             )
         except Unavailable as error:
             _log.warning("cannot read the nodes' monitors: %s", error)

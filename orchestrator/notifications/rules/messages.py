@@ -57,10 +57,17 @@ TEXTS: dict[str, str] = {
         "Node {node} was lost: {message}. Its jobs recover without you. "
         "Act only if it stays lost in `keepstep node list`."
     ),
+    NodeReason.NEEDS_ACTION: "Repair node {node} yourself: {message}",
     NodeReason.BREAKER_TRIPPED: "{message}",
     NodeReason.BREAKER_RESET: "The circuit breaker was reset by {actor}: {message}",
     NodeReason.NO_NODE_LEFT: "{message}",
 }
+AUDITED = (
+    NodeReason.CORDONED,
+    NodeReason.DRAINING,
+    NodeReason.REPAIR_STARTED,
+    NodeReason.UNCORDONED,
+)
 # Events whose notification quotes the job, and what its owner must do.
 ADVICE = {
     NoticeEvent.RESUME_DIFFERS: "Check what the script saves",
@@ -214,13 +221,8 @@ def audit_preemptions(update: JobUpdate) -> list[AuditRecord]:
 
 
 def audit_automatic_cordons(events: Iterable[NodeEventRecord]) -> list[AuditRecord]:
-    """Return entries for the audit log if KeepStep itself takes a node out or back."""
-    automatic = (
-        event
-        for event in events
-        if event.actor == KEEPSTEP
-        and event.reason in (NodeReason.CORDONED, NodeReason.DRAINING, NodeReason.UNCORDONED)
-    )
+    """Return entries for the audit log about what KeepStep itself does to nodes."""
+    automatic = (event for event in events if event.actor == KEEPSTEP and event.reason in AUDITED)
     return [
         AuditRecord(event.at, KEEPSTEP, event.reason, event.node or "", detail=event.message)
         for event in automatic

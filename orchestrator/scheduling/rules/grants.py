@@ -103,8 +103,9 @@ def grant_nodes(
                 eviction, claimant = evictions[job_id]
                 assignment = _apply_eviction(assignment, attempt, eviction, claimant)
             for_deadline = _vacate_before_deadline(job, attempt, report, nodes, now)
-            if for_deadline is not None:
-                assignment = replace(assignment, vacate=for_deadline)
+            vacate = for_deadline or _vacate_for_repair(attempt, report, cluster.repair_by_node)
+            if vacate is not None:
+                assignment = replace(assignment, vacate=vacate)
             if is_revised or assignment != _acknowledged_assignment(report):
                 action = _plan_assignment(job, attempt, assignment, is_revised, layout)
                 changed_updates[job_id] = replace(update, actions=(*update.actions, action))
@@ -292,6 +293,16 @@ def _apply_eviction(
         return replace(assignment, recalled=assignment.recalled | indexes)
     why = f"{claimant.id} of project {claimant.project} needs the room"
     return replace(assignment, vacate=Vacate(why, whole=True))
+
+
+def _vacate_for_repair(
+    attempt: Attempt, report: NodeReport, repair_by_node: Mapping[str, str]
+) -> Vacate | None:
+    """Return the request to save and end, if a repair may reboot a node that is no mere spare."""
+    for place in attempt.nodes:
+        if place.node_id in repair_by_node and place.index not in report.idle:
+            return Vacate(f"KeepStep repairs node {repair_by_node[place.node_id]}", whole=True)
+    return None
 
 
 def _vacate_before_deadline(

@@ -16,7 +16,7 @@ from keepstep.protocol.reasons import Reason
 from orchestrator.jobs.model.entities import Attempt, ClusterView, Job
 from orchestrator.jobs.model.states import AttemptState, JobState
 from orchestrator.jobs.rules.lifecycle.inactive_jobs import waiting_since
-from orchestrator.jobs.rules.lifecycle.preemptibility import cannot_save, has_overstayed
+from orchestrator.jobs.rules.lifecycle.preemptibility import has_overstayed
 from orchestrator.nodes.model.labels import GPU_TYPE, NodeLabels, get_label
 from orchestrator.nodes.model.node import DesiredNodeState, Node
 from orchestrator.scheduling.model.resources import node_requirements
@@ -195,7 +195,7 @@ def build_running_job(
         and scheduling.trains_since is not None
         and not attempt.have_all_ranks_succeeded
     )
-    is_unable_to_save = cannot_save(job, now)
+    is_unable_to_save = job.cannot_save(now)
     switch_s = scheduling.save_s + scheduling.restore_s
     view = cluster.groups.get((job.id, attempt.number))
     running_job = RunningJob(

@@ -10,6 +10,7 @@ from orchestrator.jobs.model.entities import Job
 from orchestrator.nodes.model.records import ClusterAlarms, NodeChange, NodeEventRecord, NodeRecord
 from orchestrator.nodes.rules.advice import NodeAdvice, explain_node
 from orchestrator.nodes.rules.plan import NodePlan, NodePlanInput, plan_nodes
+from orchestrator.nodes.rules.tenants import Tenant
 from tests.orchestrator.make import NOW, node
 from workers.contract.health import CheckResult, CheckStatus, Condition, ConditionStatus, HealthAction, HealthReport, Severity
 from workers.contract.messages import FailureClass, FollowUp, Incident
@@ -36,6 +37,8 @@ class Fleet:
 
     def __init__(self, size: int = 3, gpus: int = 0) -> None:
         self.now, self.alarms, self.busy = NOW, ClusterAlarms(), set[str]()
+        self.unable_to_save = set[str]()  # the nodes whose jobs cannot
+        self.commands: tuple[str, ...] = ()
         self.nodes = {f"n{n}": node(f"n{n}", gpus=gpus) for n in range(size)}
         self.reports = dict.fromkeys(self.nodes, HealthReport((), "", NOW))
         self.records: dict[str, NodeRecord] = {}
@@ -67,8 +70,9 @@ class Fleet:
         self.now += seconds
         incidents = list(enumerate(self.incidents, 1))
         news["jobs"] = self.jobs
+        tenants = [Tenant(f"job-on-{name}", frozenset({name}), name not in self.unable_to_save) for name in sorted(self.busy)]
         plan = plan_nodes(
-            NodePlanInput(self.records, [*self.nodes.values()], self.alarms, self.busy, self.reports, incidents, **news), self.now
+            NodePlanInput(self.records, [*self.nodes.values()], self.alarms, tenants, self.reports, incidents, **news), self.now
         )
         self.records |= {change.record.name: change.record for change in plan.changes}
         self.records = {name: record for name, record in self.records.items() if record not in plan.forget}
@@ -77,7 +81,7 @@ class Fleet:
         return plan
 
     def report(self, *conditions: Condition, name: str = "n0", settled: bool = True) -> None:
-        self.reports[name] = HealthReport(conditions, "", self.now, settled=settled)
+        self.reports[name] = HealthReport(conditions, "", self.now, settled=settled, commands=self.commands)
         self.look()
 
     def blame(self, *jobs: str, **changes: Any) -> None:

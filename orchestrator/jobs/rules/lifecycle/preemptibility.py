@@ -23,17 +23,12 @@ EXCUSED_S = 2 * 3600.0
 BREAK_S = 2 * REFUSED_S  # after this long without such trouble, that time starts again
 
 
-def cannot_save(job: Job, now: float) -> bool:
-    """Return whether the job waits for its storage, or has recently failed to make room."""
-    return job.reason == Reason.STORAGE_UNAVAILABLE or (job.scheduling.stays_until or 0.0) > now
-
-
 def has_overstayed(job: Job, now: float) -> bool:
     """Return whether the job has been unable to save for so long that it must make room anyway.
 
     Without this limit, a job could keep its nodes by faking an outage of its storage.
     """
-    if job.scheduling.unable_to_save is None or not cannot_save(job, now):
+    if job.scheduling.unable_to_save is None or not job.cannot_save(now):
         return False
     first_unable_at, last_unable_at = job.scheduling.unable_to_save
     # If the job is waiting for its storage, it is unable to save right now. If it has refused to

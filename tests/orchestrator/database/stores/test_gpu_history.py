@@ -17,7 +17,7 @@ from workers.contract.health import GpuUsage, Usage
 @pytest.mark.slow
 def test_a_history_skips_absurd_readings_and_ends_with_its_owner(store: SqlStore) -> None:
     placed = Placed(store)
-    world = NodePlanInput({}, NODES, store.nodes.alarms(), set(), {}, [], {}, {}, {})
+    world = NodePlanInput({}, NODES, store.nodes.alarms())
     store.nodes.save(plan_nodes(world, make.NOW), FENCE)
     readings = (40.0, math.nan, math.inf, -1.0, 1e300)
     gpus = tuple(GpuUsage(index, "H100", busy_percent=busy, job_id=placed.id) for index, busy in enumerate(readings))

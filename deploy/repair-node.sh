@@ -1,0 +1,24 @@
+#!/bin/sh
+# A repair command for KeepStep: resets the GPUs or reboots, as KEEPSTEP_REMEDY says. Needs root.
+# See docs/how-to/sick-nodes.md. The last line of the output reaches the operator.
+
+reset_gpus() {
+  if command -v nvidia-smi > /dev/null; then
+    timeout 300 nvidia-smi --gpu-reset
+  else
+    timeout 300 amd-smi reset --gpureset --gpu all
+  fi
+}
+
+# A reset often fails, because another program has the GPU open. A reboot cures the same faults.
+if [ "$KEEPSTEP_REMEDY" = reset_gpu ] && reset_gpus; then
+  exit 0
+fi
+
+service=$(grep -oE 'keepstep-(node|server)\.service' /proc/self/cgroup | head -n 1)
+if [ -z "$service" ] || [ "$(systemctl is-enabled "$service")" != enabled ]; then
+  echo "$KEEPSTEP_NODE needs a reboot, but KeepStep would not start again. Install it with --service"
+  exit 1
+fi
+systemctl reboot || exit
+sleep infinity # until the shutdown ends us: the node is not repaired before that

@@ -1,0 +1,126 @@
+"""Two full machines with default settings heal themselves: the shipped script reboots the one whose GPU has failed."""
+
+from __future__ import annotations
+
+import re
+import shlex
+from collections.abc import Iterator
+from contextlib import suppress
+from typing import Any
+
+import httpx
+import pytest
+
+from tests.cluster.conftest import SCRIPTS, Job, wait_for
+from tests.cluster.deployed import ROOT, STATE_DIR, ReadmeCluster
+from tests.cluster.hosts import NEEDS_HOSTS, booted
+
+pytestmark = [pytest.mark.cluster, pytest.mark.exhaustive, pytest.mark.timeout(5400), NEEDS_HOSTS]
+HOSTS = (1, 2)
+# The pause leaves time to kill the server while the command runs.
+REPAIR = f"echo $KEEPSTEP_NODE >> /srv/repairs; sleep 15; {ROOT}/deploy/repair-node.sh"
+CHECK = "! cat /srv/broken"
+LIMIT_S = 600
+
+
+class HealingCluster(ReadmeCluster):
+    """``crashes``: the states of a repair in which the server has been killed."""
+
+    def install(self) -> None:
+        self.crashes: set[str] = set()
+        options = shlex.join(["--repair-command", REPAIR, "--check-command", CHECK])
+        (self.hosts.shared / "repairs").touch()
+        for number in HOSTS:
+            self.install_program(number)
+        self.start_server(options=options)
+        self.run(2, f"{self.join_line} {options}")
+        self.wait_for_nodes(HOSTS)
+
+    @property
+    def repairs(self) -> list[str]:
+        """The node of each run of the repair command."""
+        return (self.hosts.shared / "repairs").read_text().split()
+
+    def start_job(self, name: str, framework: str, nodes: int) -> Job:
+        script = (SCRIPTS / f"{name}_until_hurried.py").read_text()
+        command = ["python", "train.py", "/srv/hurry"]
+        return self.submit({"train.py": script}, name=name, framework=framework, command=command, checkpoint={}, resources={"nodes": nodes})
+
+    def fail_gpu(self, node: str, recording: str) -> None:
+        self.run(1, f"mkdir -p {STATE_DIR}/devices; cp workers/health/recordings/{recording}.yaml {STATE_DIR}/devices/{node}.yaml")
+
+    def watch_repair(self, name: str, kills_server: bool) -> None:
+        """Wait until the node has left and returned. Meanwhile, be the firmware that boots a machine again."""
+
+        def read_node() -> Any:
+            self.hosts.finish_reboots()
+            with suppress(httpx.HTTPError):
+                node = self.get(f"/nodes/{name}")
+                assert not node["needs_action"], node
+                if kills_server and node["repair"] and node["repair"] not in self.crashes:
+                    self.crashes.add(node["repair"])
+                    self.crash_server()
+                return node
+            return {}
+
+        wait_for("its repair begins", lambda: read_node().get("repair"), LIMIT_S)
+        wait_for("the node is back", lambda: read_node().get("takes_jobs"), LIMIT_S)
+
+
+@pytest.fixture(scope="module")
+def cluster() -> Iterator[HealingCluster]:
+    with booted(len(HOSTS)) as hosts:
+        cluster = HealingCluster(hosts)
+        cluster.install()
+        yield cluster
+
+
+def wait_for_new_steps(job: Job) -> None:
+    job.wait_state("RUNNING", LIMIT_S)
+    job.wait_step((job.get()["step"] or 0) + 8, LIMIT_S)
+
+
+def read_weights(job: Job) -> str:
+    assert job.wait(LIMIT_S)["state"] == "SUCCEEDED"
+    return re.findall(r"weights=(\w+)", job.log(0))[-1]
+
+
+@pytest.mark.parametrize("faults", [2, pytest.param(10, marks=pytest.mark.soak)])
+def test_jobs_train_through_gpu_faults_without_a_person(cluster: HealingCluster, faults: int) -> None:
+    (cluster.hosts.shared / "hurry").unlink(missing_ok=True)
+    repairs_before = len(cluster.repairs)
+    ddp, mirrored = cluster.start_job("ddp", "pytorch", 2), cluster.start_job("mirrored", "tensorflow", 1)
+    free_cpus = int(sum(node["cpus"] for node in cluster.get("/nodes")["items"])) - 3
+    fillers = [
+        cluster.submit({"wait.sh": ""}, command="sleep 9999", framework="plain", preemptible=True, resources={"nodes": 1})
+        for _ in range(free_cpus)
+    ]
+    sick_nodes = []
+    for number in range(faults):
+        for job in (ddp, mirrored):
+            wait_for_new_steps(job)
+        sick_nodes.append(mirrored.items("ranks")[0]["node_name"])  # so the fault hits both jobs
+        cluster.fail_gpu(sick_nodes[-1], "xid-48" if number % 2 else "xid-79")
+        cluster.watch_repair(sick_nodes[-1], kills_server=True)
+        print(cluster.run(1, "date; keepstep status"))
+    (cluster.hosts.shared / "hurry").touch()
+    for filler in fillers:
+        cluster.post(f"/jobs/{filler.id}/cancel")
+
+    assert read_weights(ddp) == read_weights(cluster.start_job("ddp", "pytorch", 2))
+    assert read_weights(mirrored) == read_weights(cluster.start_job("mirrored", "tensorflow", 1))
+    assert cluster.repairs[repairs_before:] == sick_nodes
+    assert set(sick_nodes) == {"host-1", "host-2"}
+    assert cluster.crashes == {"waiting", "evacuating", "running", "verifying"}
+    for job in (ddp, mirrored):
+        assert [incident["cause"] for incident in job.items("incidents")] == ["hardware"] * faults
+
+
+def test_a_check_that_fails_on_all_machines_reboots_none(cluster: HealingCluster) -> None:
+    repairs_before = cluster.repairs
+    (cluster.hosts.shared / "broken").write_text("/data is not mounted\n")
+    wait_for("both ask for a person", lambda: all(node["repair"] == "blocked" for node in cluster.get("/nodes")["items"]), LIMIT_S)
+    assert "/data is not mounted" in cluster.get("/status")["needs_action"][0]["message"]
+    (cluster.hosts.shared / "broken").unlink()
+    wait_for("both are back", lambda: all(node["takes_jobs"] for node in cluster.get("/nodes")["items"]), LIMIT_S)
+    assert cluster.repairs == repairs_before

@@ -1,0 +1,318 @@
+"""A node runs its repair command once nothing can be lost, and asks for a person if that does not help."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from keepstep.protocol.reasons import Reason
+from orchestrator.jobs.model.entities import ClusterView
+from orchestrator.jobs.model.states import AttemptState, JobState
+from orchestrator.nodes.model.node import DesiredNodeState, NodeState
+from orchestrator.nodes.rules import operator_requests, repairs
+from orchestrator.nodes.rules.availability import apply_cordons
+from orchestrator.nodes.rules.tenants import list_tenants
+from tests.orchestrator.make import NOW, attempt, job, spec
+from tests.orchestrator.nodes.fleet import FAILED, PASSED, Fleet, fatal_fault, fault
+from workers.contract.health import GPU_DRILL, SITE_CHECK, SITE_COMMANDS, HealthAction, Remedy, RepairOrder, RepairResult
+from workers.contract.messages import RankReport, RankState
+
+XID = fatal_fault(repair=Remedy.REBOOT)
+
+
+class Site(Fleet):
+    """Machines n0, n1, ... with a check and a repair command. ``head``: the one that also has the cluster's head."""
+
+    def __init__(self, size: int = 3, head: str | None = None) -> None:
+        super().__init__(size)
+        self.commands = SITE_COMMANDS
+        self.nodes = {name: replace(one, address=f"address-of-{name}", head=name == head) for name, one in self.nodes.items()}
+        self.reports = {name: replace(report, commands=SITE_COMMANDS) for name, report in self.reports.items()}
+        self.look()
+
+    @property
+    def orders(self) -> dict[str, RepairOrder]:
+        all_orders = repairs.build_monitor_orders(self.records.values())
+        return {name: orders.repair for name, orders in all_orders.items() if orders.repair}
+
+    @property
+    def closed_nodes(self) -> list[str]:
+        cluster = apply_cordons(ClusterView((), {}, {}, (*self.nodes.values(),)), self.records, self.now)
+        return [node.name for node in cluster.nodes if node.desired is not DesiredNodeState.SCHEDULABLE]
+
+    def end_command(self, exit_code: int) -> None:
+        result = RepairResult(self.orders["n0"].at, exit_code, "no such device")
+        self.reports["n0"] = replace(self.reports["n0"], repair_result=result)
+        self.look()
+
+    def switch_off(self) -> None:
+        self.nodes["n0"] = replace(self.nodes["n0"], state=NodeState.UNREACHABLE)
+        del self.reports["n0"]
+        self.look()
+
+    def switch_on(self) -> None:
+        self.nodes["n0"] = replace(self.nodes["n0"], id=f"n0-at-{self.now}", state=NodeState.READY)
+        self.report()
+
+    def go_through_repair(self) -> None:
+        self.report(XID)
+        self.end_command(0)
+        self.report()
+        self.checked(PASSED)
+
+    def fail_site_check(self, name: str) -> None:
+        self.report(replace(fault("cordon", "SiteCheckFailed"), subject=SITE_CHECK, since=self.now, repair=Remedy.REBOOT), name=name)
+
+    def pass_site_check(self, name: str) -> None:
+        self.reports[name] = replace(self.reports[name], site_check_passed_at=self.now)
+        self.look()
+
+
+@pytest.fixture
+def repairing() -> Site:
+    """The command runs on n0."""
+    site = Site()
+    site.report(XID)
+    return site
+
+
+def test_an_idle_node_gets_the_order_at_once(repairing: Site) -> None:
+    assert repairing.orders == {"n0": RepairOrder(repairing.now, "n0", Remedy.REBOOT)}
+    assert not repairing.advice.needs_action
+
+
+def test_the_order_stays_the_same_in_later_passes(repairing: Site) -> None:
+    first = repairing.orders
+    repairing.look(60)
+    assert repairing.orders == first
+    assert repairing.reasons.count("RepairStarted") == 1
+
+
+def test_without_a_command_a_person_must_reboot() -> None:
+    fleet = Fleet()
+    fleet.report(XID)
+    assert fleet.n0.repair is None
+    assert fleet.advice.headline == "Reboot n0 (XID 79)."
+
+
+@pytest.mark.parametrize(
+    ("cures", "remedy"),
+    [([Remedy.RESET_GPU], "reset_gpu"), ([Remedy.RESET_GPU, Remedy.REBOOT], "reboot"), ([Remedy.REBOOT, None], None)],
+)
+def test_the_remedy_must_cure_all_faults(cures: list[Remedy | None], remedy: str | None) -> None:
+    site = Site()
+    site.report(*(fatal_fault(subject=f"GPU {number}", repair=cure) for number, cure in enumerate(cures)))
+    assert (site.n0.repair and site.n0.repair.remedy) == remedy
+
+
+def test_a_drill_repairs_nothing() -> None:
+    site = Site()
+    site.report(replace(XID, drill=GPU_DRILL))
+    assert site.n0.repair is None
+
+
+def test_a_node_that_a_person_drained_is_left_alone() -> None:
+    site = Site()
+    site.ask(operator_requests.cordon_node, DesiredNodeState.DRAINING)
+    site.report(XID)
+    assert site.orders == {}
+
+
+def test_the_command_waits_until_the_jobs_have_left() -> None:
+    site = Site()
+    site.busy = {"n0"}
+    site.report(XID)
+    site.look(repairs.MOVE_S)
+    assert site.orders == {}
+    site.busy = set()
+    site.look()
+    assert [*site.orders] == ["n0"]
+
+
+@pytest.mark.parametrize(("action", "state"), [(HealthAction.DRAIN, "evacuating"), (HealthAction.CORDON, "waiting")])
+def test_jobs_that_do_not_move_must_save_only_for_a_drain(action: HealthAction, state: str) -> None:
+    site = Site()
+    site.busy = {"n0"}
+    site.report(replace(XID, is_fatal=False, action=action))
+    site.look(repairs.MOVE_S)
+    assert site.n0.repair_state == state
+
+
+def test_a_node_returns_only_after_its_check(repairing: Site) -> None:
+    repairing.end_command(0)
+    repairing.report()
+    assert not repairing.n0.takes_jobs
+    repairing.checked(PASSED)
+    assert repairing.n0.takes_jobs
+    assert [repair.state for repair in repairing.n0.repairs] == ["succeeded"]
+
+
+def test_no_check_begins_while_the_command_runs(repairing: Site) -> None:
+    repairing.report()
+    repairing.look(60)
+    assert repairing.n0.pending_check is None
+
+
+def test_a_reboot_is_no_loss_and_needs_no_person(repairing: Site) -> None:
+    repairing.end_command(143)
+    repairing.switch_off()
+    assert not repairing.advice.needs_action
+    repairing.switch_on()
+    repairing.look()
+    repairing.checked(PASSED)
+    assert repairing.n0.takes_jobs
+    assert {"NodeLost", "NeedsAction"}.isdisjoint(repairing.reasons)
+
+
+def test_the_only_machine_raises_no_alarm_while_it_heals() -> None:
+    site = Site(1, head="n0")
+    site.go_through_repair()
+    assert "NoNodeLeft" not in site.reasons
+
+
+def fail(site: Site) -> None:
+    site.end_command(1)
+
+
+def hang(site: Site) -> None:
+    site.look(repairs.COMMAND_S)
+
+
+def stay_away(site: Site) -> None:
+    site.switch_off()
+    site.look(repairs.AWAY_S)
+
+
+def keep_the_fault(site: Site) -> None:
+    site.end_command(0)
+    site.look(repairs.CURE_S)
+
+
+def fail_the_check(site: Site) -> None:
+    site.end_command(0)
+    site.report()
+    site.checked(FAILED)
+
+
+@pytest.mark.parametrize("go_wrong", [fail, hang, stay_away, keep_the_fault, fail_the_check])
+def test_a_repair_that_goes_wrong_asks_for_a_person_once(repairing: Site, go_wrong: Any) -> None:
+    go_wrong(repairing)
+    assert repairing.advice.needs_action
+    repairing.look(86_400)
+    repairing.look()
+    assert repairing.reasons.count("NeedsAction") == 1
+    assert repairing.reasons.count("RepairStarted") == 1
+    assert repairing.orders == {}
+
+
+def test_a_person_can_bring_the_node_back_after_a_failed_repair(repairing: Site) -> None:
+    fail(repairing)
+    repairing.report()
+    assert not repairing.advice.needs_action
+    repairing.checked(PASSED)
+    assert repairing.n0.takes_jobs
+
+
+@pytest.fixture
+def sick_head() -> Site:
+    """The head's GPU has failed, and a job runs on n1."""
+    site = Site(head="n0")
+    site.busy = {"n1"}
+    site.report(XID)
+    return site
+
+
+def test_all_jobs_leave_before_the_head_is_repaired(sick_head: Site) -> None:
+    assert sick_head.closed_nodes == ["n0", "n1", "n2"]
+    assert sick_head.orders == {}
+    sick_head.busy = set()
+    sick_head.look()
+    assert [*sick_head.orders] == ["n0"]
+
+
+def test_the_other_nodes_open_while_the_head_is_checked(sick_head: Site) -> None:
+    sick_head.busy = set()
+    sick_head.look()
+    sick_head.end_command(0)
+    assert sick_head.closed_nodes == ["n0"]
+
+
+def test_a_save_that_fails_spares_the_head_and_opens_the_cluster(sick_head: Site) -> None:
+    sick_head.unable_to_save = {"n1"}
+    sick_head.look()
+    assert sick_head.n0.repair_state == "failed"
+    assert sick_head.closed_nodes == ["n0"]
+
+
+def test_a_job_that_cannot_save_blocks_the_heads_repair_until_it_ends() -> None:
+    site = Site(head="n0")
+    site.busy = site.unable_to_save = {"n1"}
+    site.report(XID)
+    site.look(repairs.YOUNG_S)
+    site.look()
+    assert site.closed_nodes == ["n0"]
+    assert site.reasons.count("NeedsAction") == 1
+    site.busy = set()
+    site.look()
+    assert [*site.orders] == ["n0"]
+
+
+def test_the_head_waits_for_the_repair_of_another_node() -> None:
+    site = Site(head="n1")
+    site.report(XID)
+    site.report(XID, name="n1")
+    assert [*site.orders] == ["n0"]
+
+
+def test_few_nodes_are_repaired_at_once() -> None:
+    site = Site(10)
+    for name in ("n0", "n1", "n2"):
+        site.report(XID, name=name)
+    assert [*site.orders] == ["n0", "n1"]
+
+
+@pytest.mark.parametrize(("jobs", "limit"), [([], repairs.REPAIRS_PER_DAY), ([job()], repairs.REPAIRS_PER_DAY_IF_WANTED)])
+def test_a_node_that_keeps_breaking_gets_more_repairs_while_a_job_waits(jobs: list[Any], limit: int) -> None:
+    site = Site()
+    site.jobs = jobs
+    for _ in range(limit):
+        site.go_through_repair()
+    site.report(XID)
+    assert site.n0.repair_state == "blocked"
+
+
+@pytest.mark.parametrize("size", [1, 2, 3, 8])
+def test_a_check_that_fails_on_all_nodes_reboots_none(size: int) -> None:
+    site = Site(size)
+    for name in site.nodes:
+        site.fail_site_check(name)
+        site.look(60)
+    assert "RepairStarted" not in site.reasons
+    assert site.advice.needs_action
+
+
+def test_a_check_that_fails_on_one_node_reboots_it_once_the_others_have_passed_again() -> None:
+    site = Site()
+    site.fail_site_check("n0")
+    site.pass_site_check("n1")
+    assert site.orders == {}
+    site.pass_site_check("n2")
+    assert [*site.orders] == ["n0"]
+
+
+@pytest.mark.parametrize(
+    ("changes", "restored_at", "can_save"),
+    [
+        pytest.param({}, NOW, True, id="with snapshots"),
+        pytest.param({}, None, False, id="a plain command"),
+        pytest.param({"spec": spec(preemptible=True)}, None, True, id="its owner allows it"),
+        pytest.param({"reason": Reason.STORAGE_UNAVAILABLE}, NOW, False, id="without storage"),
+    ],
+)
+def test_which_jobs_can_save(changes: dict[str, Any], restored_at: float | None, can_save: bool) -> None:
+    running = job(JobState.RUNNING, attempt=1, **changes)
+    held = attempt(AttemptState.ACTIVE, ranks=(RankReport(0, 0, "n0", 0, 0, 1, RankState.RUNNING, restored_at=restored_at),))
+    (tenant,) = list_tenants(ClusterView((running,), {running.id: held}, {}, ()), NOW)
+    assert tenant.can_save == can_save
