@@ -24,11 +24,16 @@ from rich import markup
 from rich.console import Console
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn
 
-from api.cli.temporary_server import TemporaryServerError, temporary_server, time_limit
+from api.cli.temporary_server import (
+    TemporaryServerError,
+    find_job_problem,
+    follow_job,
+    temporary_server,
+    time_limit,
+)
 from keepstep.cli.output.terminal import escape_controls, raw_stream
 from keepstep.client.client import Client
 from keepstep.client.submission import job_file
-from keepstep.client.transport import StreamEvent
 from keepstep.schemas import Incident
 
 # The wheel has its own copy. In a checkout, the example lies at the top.
@@ -43,10 +48,11 @@ VICTIM_RANK = 1
 TIME_LIMIT_S = 300
 MIN_TRAINING_S = 15.0  # on a fast machine, the run would end before its GPU fault is reported
 PAGE_WAIT_S = 30 * 60  # for a person who looks at the web page
+POLL_S = 0.25
 PRINT_EVERY_STEPS = 50
 UNWRAPPED_COLUMNS = 10_000  # so that Rich breaks no lines in a file or pipe
 STEP_LINE = re.compile(r"step=(\d+) loss=([\d.]+)")
-WEIGHTS_LINE = re.compile(r"weights=([0-9a-f]{64})")
+RESULT = re.compile(r"weights=([0-9a-f]{64})(.*)", re.DOTALL)  # then come the model's answers
 
 
 class DemoError(Exception):
@@ -171,10 +177,17 @@ def require_equal(interrupted: DemoResult, uninterrupted: DemoResult) -> None:
 
 def _run_and_compare(client: Client, console: Console, steps: int) -> None:
     """Train with faults and without, and print the result. Raises DemoError if they differ."""
-    interrupted = _DemoTraining(
-        client, console, "interrupted", steps, kill_at=max(1, steps // 6)
-    ).follow()
-    uninterrupted = _DemoTraining(client, console, "uninterrupted", steps, kill_at=None).follow()
+    submit = f"keepstep submit -f {EXAMPLE.parent.name}/{EXAMPLE.name}"
+    job_id = _submit(client, "interrupted", steps, has_faults=True)
+    console.print(
+        f"[bold]2.[/] {submit}\n"
+        f"   {job_id}: learns from Python's manual where words end (DDP, 2 nodes)"
+    )
+    faults = _Faults(client, console, job_id, kill_at=max(1, steps // 6))
+    interrupted = _train(client, console, job_id, steps, faults)
+    job_id = _submit(client, "uninterrupted", steps, has_faults=False)
+    console.print(f"[bold]7.[/] {submit}\n   {job_id}: the same job without faults")
+    uninterrupted = _train(client, console, job_id, steps, faults=None)
     require_equal(interrupted, uninterrupted)
     recovery_s = sum(i["recovery_seconds"] or 0.0 for i in interrupted.incidents)
     console.print(
@@ -192,180 +205,121 @@ def _run_and_compare(client: Client, console: Console, steps: int) -> None:
     )
 
 
-class _DemoTraining:
-    """Runs the example and shows its progress.
+def _submit(client: Client, name: str, steps: int, has_faults: bool) -> str:
+    """Submit the example, and return the job's id."""
+    command = ["python", "train.py", "--steps", str(steps)]
+    if has_faults:
+        command += ["--min-step-seconds", f"{MIN_TRAINING_S / steps:.3f}"]
+    resources = {"spare_nodes": SPARE_NODES if has_faults else 0}
+    # Submit a copy, because git refuses to list a checkout that belongs to another user.
+    with tempfile.TemporaryDirectory(prefix="keepstep-demo-") as folder:
+        shutil.copy(EXAMPLE.with_name("train.py"), folder)
+        example = job_file.read_job_file(Path(shutil.copy(EXAMPLE, folder)))
+        spec = example.spec | {
+            "name": name,
+            "command": command,
+            "resources": example.spec["resources"] | resources,
+            "success": {"steps": steps},
+        }
+        return client.submit(replace(example, spec=spec))["id"]
 
-    Kills rank 1 when step ``kill_at`` is done, if given. After that recovery, its node
-    gets the GPU fault.
-    """
 
-    def __init__(
-        self,
-        client: Client,
-        console: Console,
-        name: str,
-        steps: int,
-        kill_at: int | None,
-    ) -> None:
-        self._client = client
-        self._console = console
-        self._name = name
-        self._kill_at = kill_at
-        self._total_steps = steps
-        self._job_id = ""
-        self._logged_steps: list[int] = []
-        self._has_killed = False
-        self._has_failed_gpu = False
-        self._recoveries_shown = 0
-        self._weights_hash: str | None = None
-        self._result_lines: list[str] = []
+def _train(
+    client: Client, console: Console, job_id: str, steps: int, faults: _Faults | None
+) -> DemoResult:
+    """Show the job's progress until it ends. Raises DemoError if it fails or skips a step."""
+    columns = (
+        TextColumn("   step"),
+        MofNCompleteColumn(),
+        BarColumn(),
+        TextColumn("loss {task.fields[loss]}"),
+    )
+    logged_steps: list[int] = []
+    with Progress(
+        *columns, console=console, transient=True, disable=not console.is_terminal
+    ) as progress:
+        task = progress.add_task("", total=steps, loss="-")
+        for job in follow_job(client, job_id, POLL_S):
+            log = client.logs(job_id, rank=0) if job["started_at"] else ""
+            for number, loss in STEP_LINE.findall(log)[len(logged_steps) :]:
+                logged_steps.append(step := int(number))
+                progress.update(task, completed=step, loss=loss)
+                if step % PRINT_EVERY_STEPS == 0 or step == 1:
+                    console.print(f"   step {step:4d}   loss {loss}")
+            if faults and logged_steps:
+                faults.advance(logged_steps[-1], is_running=job["state"] == "RUNNING")
+    if problem := find_job_problem(job):
+        raise DemoError(problem)
+    if missing := sorted(set(range(1, steps + 1)) - set(logged_steps)):
+        raise DemoError(f"the job's log lacks steps {missing[:10]}")
+    result = RESULT.search(log)
+    return DemoResult(
+        weights=result[1] if result else None,
+        text=result[2].strip() if result else "",
+        repeated_steps=len(logged_steps) - steps,
+        incidents=client.incidents(job_id),
+    )
 
-    def follow(self) -> DemoResult:
-        """Submit the job, show its progress until it ends, and return its result."""
-        self._job_id = self._submit()
-        # The demo numbers its sections. The faults and their recoveries come between these two.
-        if self._kill_at:
-            section_number = "2"
-            description = "learns from Python's manual where words end (DDP, 2 nodes)"
-        else:
-            section_number = "7"
-            description = "the same job without faults"
-        self._console.print(
-            f"[bold]{section_number}.[/] keepstep submit -f {EXAMPLE.parent.name}/{EXAMPLE.name}\n"
-            f"   {self._job_id}: {description}"
-        )
-        columns = (
-            TextColumn("   step"),
-            MofNCompleteColumn(),
-            BarColumn(),
-            TextColumn("loss {task.fields[loss]}"),
-        )
-        with Progress(
-            *columns, console=self._console, transient=True, disable=not self._console.is_terminal
-        ) as progress:
-            task = progress.add_task("", total=self._total_steps, loss="-")
-            for event in self._client.follow_logs(self._job_id, rank=0):
-                if event.kind != "log":
-                    continue
-                text = event.data["text"]
-                if step_match := STEP_LINE.search(text):
-                    step = int(step_match[1])
-                    loss = step_match[2]
-                    progress.update(task, completed=step, loss=loss)
-                    self._on_step(step, loss, event)
-                elif self._logged_steps:
-                    # The script prints its result after its last step. So collect the lines after
-                    # each step; ``_on_step`` discards them if another step follows.
-                    self._read_result(text)
-        return self._collect_result()
 
-    def _submit(self) -> str:
-        """Submit the example with this run's name, steps and GPUs, and return the job's id."""
-        command = ["python", "train.py", "--steps", str(self._total_steps)]
-        if self._kill_at:
-            command += ["--min-step-seconds", f"{MIN_TRAINING_S / self._total_steps:.3f}"]
-        resources = {"spare_nodes": SPARE_NODES if self._kill_at else 0}
-        # Submit a copy, because git refuses to list a checkout that belongs to another user.
-        with tempfile.TemporaryDirectory(prefix="keepstep-demo-") as folder:
-            shutil.copy(EXAMPLE.with_name("train.py"), folder)
-            example = job_file.read_job_file(Path(shutil.copy(EXAMPLE, folder)))
-            spec = example.spec | {
-                "name": self._name,
-                "command": command,
-                "resources": example.spec["resources"] | resources,
-                "success": {"steps": self._total_steps},
-            }
-            return self._client.submit(replace(example, spec=spec))["id"]
+@dataclass
+class _Faults:
+    """Kills a rank after the step ``kill_at``. After that recovery, its node gets a GPU fault."""
 
-    def _on_step(self, step: int, loss: str, event: StreamEvent) -> None:
-        """Record and print a step. Cause each fault when it is time, and show its recovery.
+    client: Client
+    console: Console
+    job_id: str
+    kill_at: int
+    caused: int = 0
+    recovered: int = 0
 
-        The event's generation counts how often the ranks have restarted.
-        """
-        self._logged_steps.append(step)
-        # Only the output after the last step is the result.
-        self._weights_hash = None
-        self._result_lines.clear()
-        if step % PRINT_EVERY_STEPS == 0 or step == 1:
-            self._console.print(
-                f"   step {step:4d}   loss {loss}   generation {event.data['generation']}"
-            )
-        if self._kill_at is not None and not self._has_killed and step >= self._kill_at:
-            self._kill(step)
-        elif self._has_killed and event.data["generation"] > self._recoveries_shown:
+    def advance(self, step: int, is_running: bool) -> None:
+        """Show each new recovery, and cause the next fault when it is time."""
+        if self.recovered < self.caused:
             self._show_recoveries()
-            if self._recoveries_shown and not self._has_failed_gpu:
-                self._fail_gpu()
-
-    def _read_result(self, text: str) -> None:
-        """Keep a line that follows the last step: the weights' hash, or the model's answers."""
-        weights_match = WEIGHTS_LINE.search(text)
-        if weights_match:
-            self._weights_hash = weights_match[1]
-        else:
-            self._result_lines.append(text)
+        if is_running and self.caused == 0 and step >= self.kill_at:
+            self._kill(step)
+        elif is_running and self.caused == 1 and self.recovered:
+            self._fail_gpu()
 
     def _kill(self, step: int) -> None:
         victim = next(
-            rank for rank in self._client.ranks(self._job_id) if rank["rank"] == VICTIM_RANK
+            rank for rank in self.client.ranks(self.job_id) if rank["rank"] == VICTIM_RANK
         )
         assert victim["pid"] is not None
         os.kill(victim["pid"], signal.SIGKILL)
-        self._has_killed = True
-        self._console.print(
-            f"[bold]3.[/] [red]kill -9 {victim['pid']}[/]   (rank {VICTIM_RANK}, "
-            f"at step {step} of {self._total_steps})"
+        self.caused += 1
+        self.console.print(
+            f"[bold]3.[/] [red]kill -9 {victim['pid']}[/]   (rank {VICTIM_RANK}, at step {step})"
         )
 
     def _fail_gpu(self) -> None:
-        drill = self._client.drill(self._job_id, "gpu", VICTIM_RANK)
-        self._has_failed_gpu = True
-        self._console.print(
-            f"[bold]5.[/] [red]keepstep drill {self._job_id} gpu --rank {VICTIM_RANK}[/]\n"
+        drill = self.client.drill(self.job_id, "gpu", VICTIM_RANK)
+        self.caused += 1
+        self.console.print(
+            f"[bold]5.[/] [red]keepstep drill {self.job_id} gpu --rank {VICTIM_RANK}[/]\n"
             f"   {escape_markup(drill['message'])}"
         )
 
     def _show_recoveries(self) -> None:
         """Print each new incident, once the job has recovered from it and verified its resume."""
-        incidents = sorted(self._client.incidents(self._job_id), key=lambda one: one["at"])
-        for incident in incidents[self._recoveries_shown :]:
+        incidents = sorted(self.client.incidents(self.job_id), key=lambda one: one["at"])
+        for incident in incidents[self.recovered :]:
             seconds = incident["recovery_seconds"]
             if seconds is None or not incident["verification"]:
                 return
-            self._recoveries_shown += 1
+            self.recovered += 1
             section_number = 6 if incident["drill"] else 4
             phases = ", ".join(f"{name} {ms:.0f}" for name, ms in incident["phases_ms"].items())
             lost_steps = _format_steps(incident["lost_steps"])
-            self._console.print(
+            color = "green" if incident["verification"] == "exact" else "yellow"
+            self.console.print(
                 f"[bold]{section_number}.[/] [green]recovered in {seconds:.2f} s[/], "
                 f"{lost_steps} lost, state from {incident['restored_from']}\n"
                 f"   {escape_markup(incident['message'])}\n"
-                f"   phases in ms: {phases}"
+                f"   phases in ms: {phases}\n"
+                f"   [{color}]verification: {incident['verification']}[/]\n"
+                f"   {escape_markup(incident['verification_detail'])}"
             )
-            self._show_verification(incident)
-
-    def _show_verification(self, incident: Incident) -> None:
-        color = "green" if incident["verification"] == "exact" else "yellow"
-        self._console.print(f"   [{color}]verification: {incident['verification']}[/]")
-        self._console.print(f"   {escape_markup(incident['verification_detail'])}")
-
-    def _collect_result(self) -> DemoResult:
-        """Return the result of the ended job. Raises DemoError if it failed or skipped a step."""
-        job = self._client.get(self._job_id)
-        if job["state"] != "SUCCEEDED":
-            raise DemoError(f"the job ended as {job['state']}: {job['message']}")
-        # The incident may have been incomplete until the last step.
-        if self._has_killed:
-            self._show_recoveries()
-        missing = sorted(set(range(1, self._total_steps + 1)) - set(self._logged_steps))
-        if missing:
-            raise DemoError(f"the job's log lacks steps {missing[:10]}")
-        return DemoResult(
-            weights=self._weights_hash,
-            text="".join(self._result_lines).strip(),
-            repeated_steps=len(self._logged_steps) - self._total_steps,
-            incidents=self._client.incidents(self._job_id),
-        )
 
 
 def escape_markup(text: str) -> str:

@@ -13,16 +13,19 @@ import shutil
 import signal
 import subprocess
 import sys
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from api.server_record import STOP_S
-from keepstep.client.client import Client
+from keepstep.client.client import FINAL, Client
 from keepstep.client.discovery import read_stored_token
+from keepstep.schemas import Job
 
 KEEPSTEP = (sys.executable, "-P", "-m", "keepstep.cli.main")
 DOWN_S = 120  # a process that hangs in a GPU's driver survives SIGKILL
+STALL_LIMIT_S = 240  # without a new step, or new bytes of a checkpoint
 STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 SERVER_SETTINGS = (
     "SERVER",
@@ -99,6 +102,26 @@ def temporary_server(folder: Path, *options: str) -> Iterator[Client]:
                 yield client
         finally:
             _stop_server(server, folder)
+
+
+def follow_job(client: Client, job_id: str, poll_s: float) -> Iterator[Job]:
+    """Yield the job every ``poll_s`` seconds. The last one has ended or stalled."""
+    first_seen_at: dict[str, float] = {}  # by progress
+    while True:
+        yield (job := client.get(job_id))
+        progress = f"{job['step']} {job['checkpoint_progress']}"
+        stalled_s = time.monotonic() - first_seen_at.setdefault(progress, time.monotonic())
+        if job["state"] in FINAL or stalled_s > STALL_LIMIT_S:
+            return
+        time.sleep(poll_s)
+
+
+def find_job_problem(job: Job) -> str | None:
+    """Return why the last job from ``follow_job`` has not succeeded, or None."""
+    if job["state"] == "SUCCEEDED":
+        return None
+    outcome = "ended" if job["state"] in FINAL else f"made no progress for {STALL_LIMIT_S} s"
+    return f"the job {outcome}, as {job['state']}: {job['message']}"
 
 
 def _stop_server(server: subprocess.Popen[str], folder: Path) -> None:

@@ -7,19 +7,18 @@ import os
 import re
 import subprocess
 import sys
-import time
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 from api.cli.gpu_doctor.checks import EXPECTED_INCIDENTS, HANG_LIMIT_S, DoctorJobResult
 from api.cli.gpu_doctor.timing import CHECKPOINT_STEP, SNAPSHOT_EVERY
+from api.cli.temporary_server import STALL_LIMIT_S, find_job_problem, follow_job
 from keepstep.client.client import FINAL, Client
 from keepstep.client.errors import ClientError
 from keepstep.protocol.reasons import EventReason
 from keepstep.schemas.drills import FAULTS
 
-STALL_LIMIT_S = 240  # without a new step, or new bytes of a checkpoint
 CANCEL_S = 30
 POLL_S = 1.0  # faster requests could slow down the measured steps
 SCRIPT = Path(__file__).with_name("job") / "train.py"
@@ -85,7 +84,7 @@ def run_job(client: Client, name: str, ranks: int, arguments: list[str]) -> Doct
     """
     try:
         job_id = client.submit(_build_job_spec(name, ranks, arguments))["id"]
-        outcome = _follow_job(client, job_id, ranks, drill=name if name in FAULTS else None)
+        outcome = _watch_job(client, job_id, ranks, drill=name if name in FAULTS else None)
     except ClientError as error:
         outcome = DoctorJobResult(f"a request to the server failed: {error}", [{}] * ranks)
     # Free the GPUs for the next job. If that fails, the next job reports why it cannot start.
@@ -96,17 +95,13 @@ def run_job(client: Client, name: str, ranks: int, arguments: list[str]) -> Doct
     return outcome
 
 
-def _follow_job(client: Client, job_id: str, ranks: int, drill: str | None) -> DoctorJobResult:
+def _watch_job(client: Client, job_id: str, ranks: int, drill: str | None) -> DoctorJobResult:
     """Wait for the job to end, and return what happened.
 
     ``drill``: a fault to inject once into the last rank, when all ranks have logged that they are
     halfway through training.
     """
-    first_seen_at: dict[str, float] = {}  # by progress
-    while (job := client.get(job_id))["state"] not in FINAL:
-        progress = f"{job['step']} {job['checkpoint_progress']}"
-        if time.monotonic() - first_seen_at.setdefault(progress, time.monotonic()) > STALL_LIMIT_S:
-            break
+    for job in follow_job(client, job_id, POLL_S):
         if (
             drill
             and job["state"] == "RUNNING"
@@ -114,17 +109,14 @@ def _follow_job(client: Client, job_id: str, ranks: int, drill: str | None) -> D
         ):
             client.drill(job_id, drill, ranks - 1)
             drill = None
-        time.sleep(POLL_S)
     log = client.logs(job_id)
-    outcome = "ended" if job["state"] in FINAL else f"made no progress for {STALL_LIMIT_S} s"
-    problem = f"the job {outcome}, as {job['state']}: {job['message']}"
     warnings = [
         warning["message"]
         for warning in job["warnings"]
         if warning["reason"] == EventReason.SNAPSHOTS_DEGRADED
     ]
     return DoctorJobResult(
-        None if job["state"] == "SUCCEEDED" else problem,
+        find_job_problem(job),
         parse_rank_reports(log, ranks),
         client.incidents(job_id),
         warnings,
