@@ -35,7 +35,6 @@ if TYPE_CHECKING:
 
     from orchestrator.cluster.connection import RayCluster
     from orchestrator.jobs.store.sql_store import SqlStore
-    from orchestrator.nodes.model.records import NodeRecord
 
 log = logging.getLogger(__name__)
 
@@ -128,27 +127,6 @@ def read_accounts(settings: ServerSettings) -> tuple[list[Project], list[UserRec
         return [], []
     with open_database(settings.database_url) as engine:
         return list(SqlProjects(engine).all().values()), SqlAccounts(engine).users()
-
-
-def list_workers(settings: ServerSettings) -> list[NodeRecord]:
-    """Return the workers that the server lists, also lost ones.
-
-    Empty if the database is not up to date. Raises like ``read_accounts``.
-    """
-    from orchestrator.nodes.rules.observation import is_forgotten
-    from orchestrator.nodes.store.nodes import SqlNodes
-
-    if not is_database_current(settings):
-        return []
-    with open_database(settings.database_url) as engine:
-        return [
-            record
-            for record in SqlNodes(engine).records().values()
-            # A node without CPUs for jobs, such as a head that runs none, is not a worker. A lost
-            # node is forgotten after a day, or once a person has cleared its conditions, unless it
-            # is cordoned.
-            if record.seen.cpus > 0 and not is_forgotten(record, time.time())
-        ]
 
 
 def try_secrets(settings: ServerSettings, keys: Sequence[str]) -> int:

@@ -37,7 +37,7 @@ from orchestrator.cluster.processes.cluster_record import ClusterRecord
 from orchestrator.errors import RefusedError, Unavailable
 from orchestrator.nodes.model.node import Node, NodeState
 from orchestrator.settings import ServerSettings, access_token
-from workers.health import admission, storage_proof
+from workers.health import admission
 from workers.health.admission import AdmissionError, run_check
 
 ON_LOOPBACK = (
@@ -161,12 +161,6 @@ class JoinGate:
             ports=ports,
             storage=self._settings.storage,
             time=time.time(),
-        )
-
-    def respond(self, challenge: messages.StorageChallenge) -> messages.StorageResponse:
-        """Answer a machine's challenge, which tests whether both see the same storage."""
-        return messages.StorageResponse(
-            problem=storage_proof.respond(self._settings.storage, challenge.nonce)
         )
 
     def decide(

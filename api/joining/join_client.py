@@ -16,6 +16,7 @@ from keepstep.client.errors import SettingsError
 from orchestrator.cluster.existing_cluster import split_address
 from orchestrator.cluster.processes.capacity import machine_name
 from orchestrator.cluster.processes.ray_node import MachineOptions
+from orchestrator.storage.location_check import MARKERS_FOLDER
 from workers.health import admission, storage_proof
 from workers.health.admission import AdmissionError, Finding, run_check
 from workers.system.ray_tls import list_local_hosts
@@ -38,7 +39,7 @@ def request_membership(url: str, token: str, machine: MachineOptions) -> StoredM
             "run this line on the other machines"
         )
 
-    findings = [*_check_machine(server, facts, machine), clock_finding]
+    findings = [*_check_machine(facts, machine), clock_finding]
     failed = [finding for finding in findings if not finding.ok]
     # The membership stores the name, because a cloud may rename the host with each new address.
     name = machine.name or machine_name()
@@ -69,28 +70,29 @@ def request_membership(url: str, token: str, machine: MachineOptions) -> StoredM
     )
 
 
-def _check_machine(
-    server: PinnedServer, facts: messages.ServerFacts, machine: MachineOptions
-) -> list[Finding]:
-    """Run the checks that compare this machine with the server's ``facts``, and its local ones.
-
-    To test that both see the same storage, the storage check sends the server a challenge.
-    """
-
-    def ask_server(nonce: str) -> str | None:
-        return server.post(
-            messages.STORAGE, messages.StorageChallenge(nonce=nonce), messages.StorageResponse
-        ).problem
-
+def _check_machine(facts: messages.ServerFacts, machine: MachineOptions) -> list[Finding]:
+    """Run the checks that compare this machine with the server's ``facts``, and its local ones."""
     host, port = split_address(facts.head)
     return [
         run_check("versions", admission.check_versions, facts.versions),
         # This comes before the slow checks, because the server soon closes its test ports.
         run_check("ports", admission.check_ports, host, [port, *facts.ports]),
-        run_check("storage", storage_proof.check_storage, facts.storage, ask_server),
+        run_check("storage", check_mount, facts.storage),
         run_check("shared memory", admission.check_shared_memory),
         run_check("GPUs", admission.check_gpus, machine.gpus),
     ]
+
+
+def check_mount(url: str) -> str:
+    """Check that this machine can write in the storage, and that it is no bare mount point.
+
+    A copy would pass. The server finds that out before it gives the node a job.
+    """
+    try:
+        storage_proof.require_writable(f"{url.rstrip('/')}/{MARKERS_FOLDER}")
+    except storage_proof.StorageUnusable as error:
+        raise storage_proof.build_not_shared_error(url, str(error)) from None
+    return f"{url} is writable"
 
 
 def _find_own_address(head: str, given_address: str | None) -> str:

@@ -1,4 +1,4 @@
-"""What a joining machine and the server say to each other, in three requests.
+"""What a joining machine and the server say to each other, in two requests.
 
 Only add fields, with defaults: a machine with another version must get far enough to learn that.
 """
@@ -10,9 +10,8 @@ from typing import Annotated
 from pydantic import BaseModel, Field
 
 from orchestrator.jobs.spec.value_types import Visible
-from workers.health.storage_proof import NONCE_PATTERN
 
-FACTS, STORAGE, JOIN = PATHS = ("/api/v1/join/facts", "/api/v1/join/storage", "/api/v1/join")
+FACTS, JOIN = PATHS = ("/api/v1/join/facts", "/api/v1/join")
 ShortText = Annotated[str, Field(max_length=255), Visible]
 
 
@@ -28,14 +27,6 @@ class ServerFacts(BaseModel):
     ports: list[int]
     storage: str
     time: float
-
-
-class StorageChallenge(BaseModel):
-    nonce: str = Field(pattern=NONCE_PATTERN)
-
-
-class StorageResponse(BaseModel):
-    problem: str | None
 
 
 class JoinRequest(BaseModel):

@@ -1,6 +1,6 @@
 """Checks whether this machine can be a node.
 
-`keepstep join` and `keepstep doctor` share these checks. ``storage_proof`` has the one for storage.
+`keepstep join` and `keepstep doctor` share these checks.
 Each check returns what it found, or raises AdmissionError. None changes the machine, and none waits
 without a limit.
 """
@@ -110,7 +110,7 @@ def min_clock_offset(sent_at: float, their_time: float, received_at: float) -> f
 
 
 def check_clock(sent_at: float, their_time: float, received_at: float) -> str:
-    """Compare the clocks of the node and the server. Either machine can run this check.
+    """Compare the clocks of the node and the server.
 
     The caller sent a request at ``sent_at`` and got the answer at ``received_at``, both by its own
     clock. ``their_time`` is the other machine's time in that answer.

@@ -1,14 +1,14 @@
-"""The part of `keepstep doctor` that runs on a node, as a Ray actor. It needs no Ray itself."""
+"""The checks of `keepstep doctor` for a machine that trains."""
 
 from __future__ import annotations
 
 import os
 import time
 from collections.abc import Mapping
-from contextlib import ExitStack, closing
+from contextlib import closing
 from importlib.util import find_spec
 
-from workers.health import admission, storage_proof
+from workers.health import admission
 from workers.health.admission import AdmissionError, Finding, run_check
 from workers.health.coverage import list_unavailable_checks, misses_gpu_faults
 from workers.health.probes.devices import RealDevice
@@ -25,7 +25,6 @@ def examine_machine(gpus: int | None) -> list[Finding]:
     ``gpus``: how many GPUs the node offers to jobs; None: all that it has.
     """
     return [
-        run_check("shared memory", admission.check_shared_memory),
         run_check("GPUs", admission.check_gpus, gpus),
         run_check("monitoring", check_monitoring, gpus),
         run_check("variables", describe_withheld, os.environ),
@@ -64,28 +63,3 @@ def check_monitoring(gpus: int | None) -> str:
             "and let KeepStep's user read /dev/kmsg",
         )
     return text
-
-
-class Inspector:
-    """Runs the checks of ``keepstep doctor`` on one node."""
-
-    def __init__(self) -> None:
-        self._listeners = ExitStack()
-
-    def listen(self, address: str) -> list[int]:
-        """Return ports that stay open until this process ends."""
-        return self._listeners.enter_context(admission.listen_on_test_ports(address))
-
-    def examine(self, versions: Mapping[str, str], gpus: int) -> list[Finding]:
-        """Check this machine, and compare its ``versions`` with those of the server."""
-        return [run_check("versions", admission.check_versions, versions), *examine_machine(gpus)]
-
-    def read_clock(self) -> float:
-        return time.time()
-
-    def connect(self, host: str, ports: list[int], source: str) -> Finding:
-        """Check that this machine, which the user knows as ``source``, reaches another's ports."""
-        return run_check("ports", admission.check_ports, host, ports, source)
-
-    def respond(self, url: str, nonce: str) -> str | None:
-        return storage_proof.respond(url, nonce)

@@ -87,26 +87,6 @@ def require_writable(url: str) -> None:
     _call_storage(_remove, url, name)
 
 
-def check_storage(url: str, ask_server: Callable[[str], str | None]) -> str:
-    """Check on a node that it shares the server's storage, and return a sentence that says so.
-
-    ``ask_server`` sends a nonce to the server, and returns the server's problem, or None once the
-    server has written its reply. Raises AdmissionError.
-    """
-    try:
-        why = challenge_peer(url, ask_server)
-    except StorageUnusable as error:  # this node cannot use the storage
-        raise build_not_shared_error(url, str(error)) from None
-    if why == OTHER_FILES:  # one side does not see the other's file
-        raise build_not_shared_error(url, why)
-    if why:  # any other text is the server's own storage error
-        raise AdmissionError(
-            f"the server cannot use its storage {url} ({why})",
-            "run `keepstep doctor` on the server",
-        )
-    return f"{url} is shared with the server"
-
-
 def build_not_shared_error(url: str, why: str) -> AdmissionError:
     if local_path(url) is None:
         remedy = (

@@ -388,8 +388,8 @@ def doctor(
 ) -> None:
     """Check the server and all its nodes for problems. Exit code 1: a problem.
 
-    This covers the database, versions, storage, shared memory, GPUs, ports and clocks. A machine
-    that has joined checks only itself.
+    It checks this machine's database, storage, shared memory and GPUs, and asks the server how its
+    nodes are. A machine that has joined checks only itself.
 
     With --gpu, it starts a temporary cluster, trains on the GPUs, and checks how KeepStep handles a
     kill, a hang and an error in the script. It also measures what steps, snapshots and a checkpoint

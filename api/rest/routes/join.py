@@ -57,20 +57,12 @@ async def describe_server(request: Request) -> messages.ServerFacts:
     return await get_join_gate(request).describe()
 
 
-@machine_router.post(messages.STORAGE)
-async def prove_storage(
-    request: Request,
-    asked: messages.StorageChallenge,
-) -> messages.StorageResponse:
-    return await THREADS.run(get_join_gate(request).respond, asked)
-
-
 @machine_router.post(messages.JOIN)
 async def join(
     request: Request,
     asked: messages.JoinRequest,
 ) -> messages.JoinVerdict:
-    # Decide whether a machine may join the cluster. The checks block on the network and on storage,
+    # Decide whether a machine may join the cluster. The checks block on the network,
     # so they run in a thread. ISSUER is the admin who created the join token.
     return await THREADS.run(
         get_join_gate(request).decide,

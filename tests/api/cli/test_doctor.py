@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import json
+import os
 import socket
 import subprocess
 import sys
-import time
+import threading
 from collections.abc import Iterator
 from dataclasses import asdict
 from pathlib import Path
+from typing import Any
 
 import pytest
 from cryptography.fernet import Fernet
@@ -18,23 +20,22 @@ from typer.testing import CliRunner
 from api.cli import doctor, node_doctor
 from api.joining import membership
 from keepstep.cli.main import app
-from keepstep.client.discovery import ServerRecord, store_login
+from keepstep.client.discovery import ServerRecord, process_start_time, store_login
 from orchestrator.accounts.model.permissions import UserRole
 from orchestrator.accounts.model.projects import Project
 from orchestrator.accounts.service.users import UserService
+from orchestrator.cluster.connection import RayCluster
+from orchestrator.cluster.existing_cluster import ExistingCluster
 from orchestrator.cluster.processes.ray_node import MachineOptions
 from orchestrator.database.engine import open_engine
 from orchestrator.database.vault import FernetVault
+from orchestrator.errors import Unavailable
 from orchestrator.jobs.store.sql_store import SqlStore
-from orchestrator.maintenance import open_database, upgrade_database
-from orchestrator.nodes.rules.plan import NodePlanInput, plan_nodes
-from orchestrator.nodes.store.nodes import SqlNodes
+from orchestrator.maintenance import upgrade_database
 from orchestrator.settings import ServerSettings, access_token, load_server_settings, secrets_keys
 from orchestrator.state_folder import KEY_FILE
-from tests.api.conftest import Running
+from tests.api.conftest import TOKEN, Running
 from tests.orchestrator.database.values import new_job, submitted
-from tests.orchestrator.make import node
-from workers.health.admission import Finding
 from workers.system.clock import SteadyClock
 
 
@@ -195,7 +196,7 @@ def test_unix_users_need_a_cluster_with_tls(settings: ServerSettings, busy: int,
 
 @pytest.mark.cluster
 @pytest.mark.exhaustive
-def test_a_ray_of_another_version_is_named(settings: ServerSettings, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_ray_of_another_version_is_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("RAY_AUTH_MODE", "token")
     monkeypatch.setenv("RAY_AUTH_TOKEN", "a" * 64)
     script = """
@@ -207,23 +208,45 @@ print(head.address_info["address"], flush=True)
 sys.stdin.read()
 """
     with subprocess.Popen([sys.executable, "-c", script], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as head:
-        (found,) = node_doctor.examine_nodes(load_server_settings(settings.state_dir, ray_address=head.stdout.readline().strip()))
-    assert not found.ok
-    assert "Ray: 2.1.0 Python: 3.9.1" in found.detail
+        cluster = RayCluster(ExistingCluster(head.stdout.readline().strip()), "ks", tmp_path / "driver.log", threading.Event())
+        with pytest.raises(Unavailable, match=r"Ray: 2\.1\.0\s+Python: 3\.9\.1"):
+            cluster.open()
+
+
+def announce_running(server: Running) -> ServerSettings:
+    record = ServerRecord(server.address, os.getpid(), process_start_time(os.getpid()), TOKEN)
+    (server.state_dir / "server.json").write_text(json.dumps(asdict(record)))
+    return load_server_settings(server.state_dir)
+
+
+def test_nodes_that_the_server_cannot_list_are_a_problem(server: Running) -> None:
+    (found,) = node_doctor.examine_nodes(announce_running(server))
+    assert (found.name, found.ok) == ("nodes", False)
+
+
+def listed(name: str, status: str, state: str = "READY", needs_action: bool = False) -> Any:
+    return {"name": name, "status": status, "state": state, "needs_action": needs_action, "why": None}
 
 
 def test_a_thousand_nodes_take_a_few_rows() -> None:
-    found = [(f"n{n}", Finding("clock", True, "fine")) for n in range(999)] + [("late", Finding("clock", False, "9 s off", "set it"))]
-    found += [(f"n{n}", Finding("ports", False, "x" * (n % 50), "open them")) for n in range(1000)]
-    late, fine, *ports = node_doctor.group_findings(found)
-    assert (late.sentence, fine.detail) == ("late: 9 s off; set it", "n0, n1, n2 and 996 more: fine")
-    assert [len(row.nodes) for row in ports] == [20, 20, 20, 940]
+    late = listed("late", "warning") | {"why": "The clock is off by 9 s."}
+    found = node_doctor.summarize_nodes([*(listed(f"n{n}", "healthy") for n in range(999)), late])
+    assert [row.detail for row in found] == ["late: The clock is off by 9 s.", "n0, n1, n2 and 996 more"]
 
 
-@pytest.mark.exhaustive
-def test_nodes_that_cannot_be_asked_are_a_problem(settings: ServerSettings) -> None:
-    (found,) = node_doctor.examine_nodes(load_server_settings(settings.state_dir, ray_address="127.0.0.1:1"))
-    assert (found.ok, found.detail[:32]) == (False, "not checked: ray: cannot connect")
+@pytest.mark.parametrize(
+    ("node", "is_ok"),
+    [
+        (listed("has a warning", "warning"), False),
+        (listed("lost", "lost", "UNREACHABLE", needs_action=True), False),
+        (listed("sick", "drained", needs_action=True), False),
+        (listed("shut down", "drained", "UNREACHABLE", needs_action=True), True),
+        (listed("cordoned by a person", "cordoned"), True),
+    ],
+)
+def test_a_node_that_is_out_on_purpose_is_no_problem(node: Any, is_ok: bool) -> None:
+    (found,) = node_doctor.summarize_nodes([node])
+    assert found.ok is is_ok
 
 
 @pytest.mark.slow
@@ -234,14 +257,6 @@ def test_a_machine_that_has_joined_is_not_examined_as_a_server(tmp_path: Path, b
     )
     found = {finding.name: finding.ok for finding in doctor.examine_all(load_server_settings(state))}
     assert [found.get(name) for name in ("node", "cluster", "storage", "monitoring", "database")] == [False, True, False, True, None]
-
-
-def test_a_node_that_was_shut_down_is_no_problem(settings: ServerSettings) -> None:
-    with open_database(settings.database_url) as engine:
-        store = SqlNodes(engine)
-        for listed in ([node("here"), node("lost"), node("off", shuts_down=True)], [node("here")]):
-            store.save(plan_nodes(NodePlanInput(store.records(), listed), time.time()), None)
-    assert [(name, finding.ok) for name, finding in node_doctor.find_absent_nodes(settings, {"here"})] == [("lost", False), ("off", True)]
 
 
 @pytest.mark.slow

@@ -24,12 +24,13 @@ from api.rest import examples
 from api.server.app import create_app
 from api.server.serve import _tls_options
 from api.server.tls import ensure_certificate
-from keepstep.client.errors import ApiError, SettingsError
+from keepstep.client.errors import SettingsError
 from orchestrator.cluster.processes.cluster_record import ClusterRecord
 from orchestrator.cluster.processes.ray_node import MachineOptions
 from orchestrator.errors import RefusedError
 from orchestrator.nodes.model.node import Node, NodeState
 from orchestrator.settings import load_server_settings
+from orchestrator.storage.location_check import MARKERS_FOLDER
 from tests.api.cli.calls import keepstep
 from tests.api.conftest import TOKEN, NoCluster, Running, serving_at
 
@@ -79,7 +80,7 @@ class Site:
 @pytest.fixture
 def site(server: Running, tmp_path: Path) -> Iterator[Site]:
     settings = ensure_certificate(load_server_settings(tmp_path, host="first.test"))
-    Path(settings.storage).mkdir(exist_ok=True)
+    Path(settings.storage, MARKERS_FOLDER).mkdir(parents=True, exist_ok=True)
     with socket.create_server((HOST, 0)) as listener, socket.create_server((HOST, 0)) as head:
         url = f"https://{HOST}:{listener.getsockname()[1]}"
         embedded = ClusterRecord("id", f"{HOST}:{head.getsockname()[1]}", RAY_TOKEN, "", 1)
@@ -102,7 +103,7 @@ def test_one_token_admits_many_machines_without_a_proxy(site: Site, monkeypatch:
         assert (membership.load_membership(site.folder).machine, member.ray_token) == (machine, RAY_TOKEN)
     assert (site.folder / membership.FILE).stat().st_mode & 0o077 == 0
     assert site.audit("NodeJoin") == [(name, 200, "passed all checks") for name in ("new", "rebooted")]
-    assert os.listdir(member.storage) == []
+    assert os.listdir(Path(member.storage, MARKERS_FOLDER)) == []
 
 
 def test_a_join_token_only_joins_and_ends_with_its_admin(site: Site) -> None:
@@ -140,11 +141,11 @@ def test_the_token_goes_only_to_the_pinned_server(site: Site, server: Running) -
 
 def test_all_failed_checks_come_at_once(site: Site, tmp_path: Path) -> None:
     site.head.close()
-    (tmp_path / "storage").rmdir()
+    (tmp_path / "storage" / MARKERS_FOLDER).rmdir()  # a bare mount point
     problem = json.loads(site.refusal(site.token, "--name", "taken", "--json"))
     assert [error["field"] for error in problem["errors"]] == ["ports", "storage", "name"]
     assert site.audit("NodeJoin") == [("taken", 409, "failed checks: name, ports, storage")]
-    assert not (tmp_path / "storage").exists()
+    assert os.listdir(tmp_path / "storage") == []
     assert "in the cluster already, as node taken" in site.refusal(site.token, "--address", "127.0.0.3")
     assert "address: this machine cannot reach" in site.refusal(site.token, "--address", "203.0.113.77")
 
@@ -159,8 +160,6 @@ def test_the_server_connects_only_to_its_caller(site: Site) -> None:
         other.setblocking(False)
         with pytest.raises(BlockingIOError):
             other.accept()
-    with pytest.raises(ApiError, match="nonce"):
-        server.post(messages.STORAGE, messages.StorageChallenge.model_construct(nonce="../token"), messages.StorageResponse)
 
 
 def test_only_an_open_cluster_with_tls_admits_machines(server: Running, tmp_path: Path) -> None:

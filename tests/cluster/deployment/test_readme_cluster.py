@@ -78,8 +78,8 @@ def test_another_version(cluster: ReadmeCluster) -> None:
     assert re.search(r"versions: .*0\.0\.1", refusal(cluster, f"PYTHONPATH=/opt/old {cluster.join_line}"))
 
 
-def test_a_storage_that_is_only_a_copy(cluster: ReadmeCluster) -> None:
-    with changed(cluster, STRANGER, "cp -a /srv /opt/copy; mount --bind /opt/copy /srv", "umount /srv"):
+def test_a_storage_that_is_not_mounted(cluster: ReadmeCluster) -> None:
+    with changed(cluster, STRANGER, "mount -t tmpfs none /srv/storage", "umount /srv/storage"):
         assert re.search("storage: .*/srv/storage", refusal(cluster, cluster.join_line))
 
 

@@ -69,5 +69,4 @@ def test_a_node_gets_jobs_only_while_it_shares_the_storage(tmp_path: Path) -> No
         on_node("mount --bind -o ro $0 $0")
         wait_for("the node is out again", lambda: "is not shared with this machine (Read-only" in (node()["why"] or ""))
         assert node()["cordons"] == []
-    assert found["node storage", False] == ["far"]
-    assert all("far" in found[f"node {check}", True] for check in ("versions", "clock", "ports", "GPUs", "monitoring"))
+    assert found["warning nodes", False] == ["far"]

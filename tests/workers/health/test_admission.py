@@ -12,7 +12,7 @@ from keepstep.system.accelerators.vendors import NVIDIA, detect_vendor
 from tests.keepstep.snapshot.object_store import s3_url as s3_url  # a fixture
 from workers.health import admission
 from workers.health.admission import AdmissionError, run_check
-from workers.health.storage_proof import check_storage, respond, respond_in_child
+from workers.health.storage_proof import OTHER_FILES, challenge_peer, respond, respond_in_child
 from workers.storage.folders import open_folder
 
 
@@ -46,19 +46,18 @@ def test_a_card_without_its_driver_or_library(tmp_path: Path) -> None:
         admission.check_driver(NVIDIA, None)
 
 
-@pytest.mark.parametrize(("name", "ok"), [("server", True), ("other", False), ("unmounted", False)])
-def test_a_storage_check_leaves_nothing_behind(tmp_path: Path, name: str, ok: bool) -> None:
+@pytest.mark.parametrize(("name", "problem"), [("server", None), ("other", OTHER_FILES), ("unmounted", OTHER_FILES)])
+def test_a_storage_proof_leaves_nothing_behind(tmp_path: Path, name: str, problem: str | None) -> None:
     folders = [tmp_path / "other", tmp_path / "server"]
     for folder in folders:
         folder.mkdir()
-    found = run_check("", check_storage, str(tmp_path / name), partial(respond, str(tmp_path / "server")))
-    assert (found.ok, "is not shared" in found.detail, sorted(tmp_path.rglob("*"))) == (ok, not ok, folders)
+    assert challenge_peer(str(tmp_path / "server"), partial(respond, str(tmp_path / name))) == problem
+    assert sorted(tmp_path.rglob("*")) == folders
 
 
 def test_a_mirror_in_one_direction_is_not_shared(tmp_path: Path) -> None:
-    (node := tmp_path / "node").mkdir()
-    with pytest.raises(AdmissionError, match="is not shared"):
-        check_storage(str(node), lambda nonce: respond(str(shutil.copytree(node, tmp_path / "server")), nonce))
+    (server := tmp_path / "server").mkdir()
+    assert challenge_peer(str(server), lambda nonce: respond(str(shutil.copytree(server, tmp_path / "node")), nonce)) == OTHER_FILES
 
 
 def test_a_nonce_cannot_name_another_file(tmp_path: Path) -> None:
@@ -68,7 +67,6 @@ def test_a_nonce_cannot_name_another_file(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_a_bucket(s3_url: str) -> None:
-    check_storage(s3_url, partial(respond_in_child, s3_url))
-    with pytest.raises(AdmissionError, match="is not shared"):
-        check_storage(s3_url, partial(respond, "s3://bucket/other"))
+    assert challenge_peer(s3_url, partial(respond_in_child, s3_url)) is None
+    assert challenge_peer(s3_url, partial(respond, "s3://bucket/other")) == OTHER_FILES
     assert open_folder(s3_url).files() == []

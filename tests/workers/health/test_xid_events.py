@@ -60,7 +60,7 @@ def test_a_gpu_without_any_source_of_xids_is_a_warning(tmp_path: Path) -> None:
 conditions, unavailable = poll()
 assert conditions == {("KernelLogUnreadable", "kernel log", "warn")} and "NotSupported for GPU 1" in unavailable["XIDs"], unavailable
 assert ("XidFatal", "GPU 0", "drain") in poll("0 48")[0]
-_, gpus, monitoring, _ = examine_machine(3)
+gpus, monitoring, _ = examine_machine(3)
 assert gpus.sentence == "this machine offers 3 GPUs, but the driver finds 2; join with --gpus 2"
 assert not monitoring.ok and monitoring.detail.startswith("cannot check XIDs")
 """
