@@ -25,8 +25,8 @@ from orchestrator.costs.rules.idle_gpus import LabelPairs
 from orchestrator.jobs.model.actions import JobUpdate
 from orchestrator.jobs.model.entities import Attempt, GroupPresence, GroupView, IdleGpus, Job
 from orchestrator.jobs.model.states import AttemptState, JobState
+from orchestrator.jobs.model.stops import Continuation, get_continuation
 from orchestrator.jobs.rules.lifecycle.inactive_jobs import waiting_since
-from orchestrator.jobs.rules.lifecycle.lost_attempts import ON_PURPOSE
 from orchestrator.jobs.rules.lifecycle.unsaved_work import with_lost_work
 from orchestrator.nodes.model.node import Node
 from orchestrator.nodes.rules.gpu_use import warn_of_idle_gpus
@@ -120,7 +120,8 @@ def _sum_time(attempt: Attempt, meter: AttemptMeter) -> BucketAmounts:
     before_s = meter.booked_until - attempt.created_at - meter.sheet_s - meter.unreported_s
     pending_bucket = sheet.pending
     last_bucket = Bucket.UNMEASURED if meter.sheet else Bucket.STARTUP
-    has_failed = attempt.outcome is Outcome.LOST and attempt.reason not in ON_PURPOSE
+    is_on_purpose = get_continuation(attempt.reason) is not Continuation.RELAUNCH
+    has_failed = attempt.outcome is Outcome.LOST and not is_on_purpose
     if has_failed and sheet.pending is not Bucket.UNMEASURED:
         pending_bucket = Bucket.RECOVERY
         last_bucket = Bucket.RECOVERY

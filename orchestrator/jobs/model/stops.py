@@ -7,7 +7,7 @@ reconciler sets it for all other causes.
 from __future__ import annotations
 
 from dataclasses import dataclass
-from enum import StrEnum
+from enum import Enum, StrEnum, auto
 from typing import NamedTuple
 
 from keepstep.protocol.reasons import Reason
@@ -127,3 +127,26 @@ class Stop:
 
 
 FORCED_CANCEL = Stop(StopCause.CANCEL, grace_s=0.0, saves=False)
+
+
+class Continuation(Enum):
+    """How a job goes on after an attempt, unless its outcome or a stop ends the job."""
+
+    RELAUNCH = auto()  # the attempt was lost
+    REQUEUE = auto()  # its coordinator gave up the nodes
+    RESUME = auto()  # the server ended it for a stop
+    AWAIT_USER = auto()  # its coordinator found a fault that only a person can fix
+
+
+_CONTINUATIONS: dict[str, Continuation] = {
+    Reason.PREEMPTED: Continuation.REQUEUE,
+    Reason.TOO_FEW_NODES: Continuation.REQUEUE,
+    Reason.SUSPEND_REQUESTED: Continuation.RESUME,
+    Reason.TAKEN_DOWN: Continuation.RESUME,
+    Reason.NEEDS_ACTION: Continuation.AWAIT_USER,
+}
+
+
+def get_continuation(reason: str) -> Continuation:
+    """Return what follows an attempt that has ended for ``reason``."""
+    return _CONTINUATIONS.get(reason, Continuation.RELAUNCH)

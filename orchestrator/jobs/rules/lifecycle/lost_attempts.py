@@ -35,10 +35,6 @@ from workers.contract.messages import (
 from workers.policy.diagnosis.incidents import with_lost_steps
 from workers.policy.recovery.budget import BUDGET_BY_CLASS, count_spent, trim_failures
 
-# The coordinator ends these attempts itself.
-REQUEUED = (Reason.PREEMPTED, Reason.TOO_FEW_NODES)
-# Such ends do not count as lack of progress.
-ON_PURPOSE = (Reason.TAKEN_DOWN, Reason.SUSPEND_REQUESTED, *REQUEUED)
 MIN_RELAUNCHES = 3  # without a pause, because other nodes may work
 FIRST_PAUSE_S = 5.0
 LONGEST_PAUSE_S = 900.0

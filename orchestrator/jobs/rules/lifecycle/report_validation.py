@@ -17,7 +17,7 @@ from keepstep.protocol.notes import NOTE_REASONS
 from keepstep.protocol.reasons import EventReason, Reason
 from keepstep.protocol.sanitizing import sanitize
 from orchestrator.jobs.model.entities import Attempt, GroupPresence, GroupView, Job
-from orchestrator.jobs.rules.lifecycle.lost_attempts import REQUEUED
+from orchestrator.jobs.model.stops import Continuation, get_continuation
 from workers.contract.messages import (
     CheckpointRecord,
     GroupEvent,
@@ -312,7 +312,8 @@ def _is_allowed_reason(reason: str, outcome: Outcome) -> bool:
     Ranks can choose the reason of a final outcome, with a file in the job's folder. So a reason
     that puts the job back into the queue counts only for a group that was stopped.
     """
-    return reason in OUTCOME_REASONS and (outcome is Outcome.STOPPED or reason not in REQUEUED)
+    requeues = get_continuation(reason) is Continuation.REQUEUE
+    return reason in OUTCOME_REASONS and (outcome is Outcome.STOPPED or not requeues)
 
 
 def _skip_saved(records: object, field: str, saved: float | None) -> object:

@@ -26,7 +26,7 @@ from orchestrator.jobs.model.absence import AbsenceKind
 from orchestrator.jobs.model.actions import JobUpdate, RemoveGroup
 from orchestrator.jobs.model.entities import Attempt, GroupPresence, GroupView, Job
 from orchestrator.jobs.model.states import AttemptState, JobState
-from orchestrator.jobs.model.stops import Stop, StopCause
+from orchestrator.jobs.model.stops import Continuation, Stop, StopCause, get_continuation
 from orchestrator.jobs.rules.lifecycle.decision import JobDecision, ObservedGroup
 from orchestrator.jobs.rules.lifecycle.group_spec import (
     StorageLayout,
@@ -39,7 +39,6 @@ from orchestrator.jobs.rules.lifecycle.inactive_jobs import (
     resume_job,
 )
 from orchestrator.jobs.rules.lifecycle.lost_attempts import (
-    REQUEUED,
     has_made_progress,
     lose_attempt,
     record_loss_while_leaving,
@@ -193,7 +192,7 @@ def _handle_outcome(decision: JobDecision, group: ObservedGroup) -> bool:
     outcome = report.outcome
     reason = report.reason
     message = report.message
-    if reason in (*REQUEUED, Reason.NEEDS_ACTION) and not ends_job:
+    if get_continuation(reason) in (Continuation.REQUEUE, Continuation.AWAIT_USER) and not ends_job:
         # The coordinator has ended it on purpose, for example to make room.
         record_loss_while_leaving(decision, report)
     elif stop and stop.cause is not StopCause.CANCEL and outcome in (Outcome.STOPPED, Outcome.LOST):
@@ -428,7 +427,8 @@ def _settle_after_removal(decision: JobDecision) -> None:
 
 def _set_next_state(decision: JobDecision) -> None:
     """End, suspend or requeue a job whose attempt has ended, by its outcome and its stop."""
-    if decision.attempt.reason == Reason.NEEDS_ACTION:
+    continuation = get_continuation(decision.attempt.reason)
+    if continuation is Continuation.AWAIT_USER:
         decision.stop_job(Stop(StopCause.NEEDS_ACTION))
     job = decision.job
     attempt = decision.attempt
@@ -450,15 +450,15 @@ def _set_next_state(decision: JobDecision) -> None:
             f"{cause}; {RESTARTS_FORBIDDEN}",
             ended_at=attempt.ended_at or decision.now,
         )
-    elif job.spec.trial and attempt.reason == Reason.NEEDS_ACTION:  # its study would wait forever
+    elif job.spec.trial and continuation is Continuation.AWAIT_USER:  # its study cannot wait
         decision.set_job_state(
             JobState.FAILED, Reason.NO_PROGRESS, attempt.message, ended_at=attempt.ended_at
         )
     elif job.stop is not None:
         complete_stop(decision, job.stop)
-    elif attempt.reason == Reason.SUSPEND_REQUESTED:
+    elif continuation is Continuation.RESUME:
         resume_job(decision, "resumed while it was being suspended; waiting for nodes")
-    elif attempt.reason in REQUEUED:
+    elif continuation is Continuation.REQUEUE:
         requeue_job(decision)
     else:
         relaunch_job(decision)
