@@ -41,7 +41,7 @@ def back_up_database(settings: ServerSettings, file: Path) -> int:
     Return the number of rows. Raises SettingsError, Unavailable.
     """
     already_exists = SettingsError(
-        f"FILE: {file} already exists; choose a new name, so that the older backup stays"
+        f"{file} already exists; choose a new name, so that the older backup stays", field="FILE"
     )
     if os.path.lexists(file):
         raise already_exists
@@ -59,7 +59,7 @@ def back_up_database(settings: ServerSettings, file: Path) -> int:
                 rows = copy_database(source, target)
         except DatabaseError as error:
             raise SettingsError(
-                f"database: it is damaged ({error.orig}); restore an earlier backup"
+                f"it is damaged ({error.orig}); restore an earlier backup", field="database"
             ) from error
         except Unavailable as error:
             raise Unavailable(f"{file} was not written: {_describe_cause(error)}") from error
@@ -113,19 +113,24 @@ def restore_database(
 def _load_backup(file: Path, staged: Engine) -> int:
     """Copy the backup into ``staged``, upgrade it, take its lease, and return the fence."""
     if not file.is_file():
-        raise SettingsError(f"FILE: {file} is not a file; name one that `keepstep db backup` wrote")
+        raise SettingsError(
+            f"{file} is not a file; name one that `keepstep db backup` wrote", field="FILE"
+        )
     try:
         with backup_file(file.absolute(), "ro") as source, source.connect() as connection:
             integrity = connection.execute(text("PRAGMA integrity_check(1)")).scalar()
             if integrity != "ok":
-                raise SettingsError(f"FILE: {file} is damaged ({integrity}); use another backup")
+                raise SettingsError(
+                    f"{file} is damaged ({integrity}); use another backup", field="FILE"
+                )
             copy_database(source, staged)
         schema.upgrade_schema(staged)
         return take_lease(staged, read_cluster(staged)).fence
     except (SQLAlchemyError, CommandError, Unavailable, schema.SchemaTooOldError) as error:
         raise SettingsError(
-            f"FILE: cannot load {file} as a backup ({_describe_cause(error)}); "
-            "use one that `keepstep db backup` wrote"
+            f"cannot load {file} as a backup ({_describe_cause(error)}); "
+            "use one that `keepstep db backup` wrote",
+            field="FILE",
         ) from error
 
 

@@ -235,7 +235,7 @@ def run_control_plane(
     """
     problem = StoredCheckpoints().explain_unusable(settings.storage)
     if problem is not None:
-        raise SettingsError(f"storage: {problem}")
+        raise SettingsError(f"{problem}", field="storage")
     restrict_storage(settings.storage)  # close it to the machine's other users
     clock = SteadyClock()
     name_of_cluster = cluster_name(settings)

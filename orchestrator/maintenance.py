@@ -277,9 +277,10 @@ def end_cluster_at_other_host(settings: ServerSettings, say: Callable[[str], Non
     joined_at = saved_options.load_host(settings.state_dir)
     if joined_at not in ("", settings.cluster_host):
         raise SettingsError(
-            f"host: other machines join this cluster at {joined_at}, "
+            f"other machines join this cluster at {joined_at}, "
             f"and {settings.host} may cut them off; "
-            f"use `--host {joined_at}`, or first run `keepstep down`"
+            f"use `--host {joined_at}`, or first run `keepstep down`",
+            field="host",
         )
     address = resolve_host(settings.cluster_host) if settings.cluster_host else ""
     cluster = embedded_cluster.find_cluster(settings.state_dir)

@@ -193,9 +193,10 @@ class JoinGate:
             status=409 if failed_checks else 200,
         )
         self._control.store.audit.add(entry)
-        sentences = [f"{finding.name}: {finding.sentence}" for finding in problems]
         return messages.JoinVerdict(
-            problems=sentences, ray_token=None if failed_checks else cluster.token
+            problems=[finding.sentence for finding in problems],
+            checks=[finding.name for finding in problems],
+            ray_token=None if failed_checks else cluster.token,
         )
 
     def _running_cluster(self) -> ClusterRecord:

@@ -13,6 +13,7 @@ from api.joining import messages
 from api.joining.membership import StoredMembership
 from api.joining.pinned_server import PinnedServer
 from keepstep.client.errors import SettingsError
+from keepstep.schemas import FieldProblem
 from orchestrator.cluster.existing_cluster import split_address
 from orchestrator.cluster.processes.capacity import machine_name
 from orchestrator.cluster.processes.ray_node import MachineOptions
@@ -56,12 +57,12 @@ def request_membership(url: str, token: str, machine: MachineOptions) -> StoredM
     except AdmissionError as problem:
         # We cannot use our address, so the server was not asked. Report that like a refusal.
         verdict = messages.JoinVerdict(
-            problems=[f"address: {problem}; {problem.remedy}"], ray_token=None
+            problems=[f"{problem}; {problem.remedy}"], checks=["address"], ray_token=None
         )
     if verdict.ray_token is None:
-        raise SettingsError(
-            *(f"{finding.name}: {finding.sentence}" for finding in failed), *verdict.problems
-        )
+        sentences = {finding.name: finding.sentence for finding in failed}
+        pairs = [*sentences.items(), *zip(verdict.checks, verdict.problems, strict=False)]
+        raise SettingsError(*(FieldProblem(field=name, message=text) for name, text in pairs))
     return StoredMembership(
         head=facts.head,
         ray_token=verdict.ray_token,

@@ -45,9 +45,10 @@ class JoinRequest(BaseModel):
 class JoinVerdict(BaseModel):
     """The server's answer to a ``JoinRequest``.
 
-    ``problems``: those that the server has found. ``ray_token``: None if a check has failed on
-    either side.
+    ``problems``: those that the server has found. ``checks``: the name of the check behind each.
+    ``ray_token``: None if a check has failed on either side.
     """
 
     problems: list[str]
+    checks: list[str] = []
     ray_token: str | None = Field(repr=False)

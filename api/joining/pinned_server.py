@@ -50,7 +50,9 @@ class _PinnedConnection(HTTPSConnection):
                 f"the certificate of {self.host} does not match the token, "
                 "so the token was not sent"
             )
-            raise BadInput(f"--token: {problem}; connect without a proxy, or {GET_A_NEW_LINE}")
+            raise BadInput(
+                f"{problem}; connect without a proxy, or {GET_A_NEW_LINE}", field="--token"
+            )
         self.sock.settimeout(ANSWER_S)
 
 
@@ -65,8 +67,9 @@ class PinnedServer:
         parsed = parse_token(token)
         if parsed is None:
             raise BadInput(
-                f"--token: {'is cut off, or is not a join token' if token else 'is missing'}; "
-                f"{GET_A_NEW_LINE}"
+                f"{'is cut off, or is not a join token' if token else 'is missing'}; "
+                f"{GET_A_NEW_LINE}",
+                field="--token",
             )
         self._token = parsed
 
@@ -100,7 +103,8 @@ class PinnedServer:
         # Something has answered, but not with TLS, HTTP or the expected JSON.
         except (ssl.SSLError, HTTPException, ValueError):
             raise BadInput(
-                f"URL: {place} does not answer like a KeepStep server with HTTPS; {GET_A_NEW_LINE}"
+                f"{place} does not answer like a KeepStep server with HTTPS; {GET_A_NEW_LINE}",
+                field="URL",
             ) from None
         except OSError as error:
             remedy = (
@@ -115,8 +119,9 @@ class PinnedServer:
 
 def _split_url(url: str) -> tuple[str, int]:
     refusal = BadInput(
-        "URL: must have the form https://HOST:PORT, because the cluster's secret needs TLS; "
-        f"{GET_A_NEW_LINE}"
+        "must have the form https://HOST:PORT, because the cluster's secret needs TLS; "
+        f"{GET_A_NEW_LINE}",
+        field="URL",
     )
     try:
         parts = urlsplit(url)

@@ -226,19 +226,24 @@ def _parse_job_file(data: bytes | bytearray) -> dict[str, Any]:
     except UnicodeDecodeError:
         raise _field_error("spec", f"must be YAML or JSON in UTF-8; {USAGE}") from None
     except BadInput as error:
-        # The parser starts some lines with "spec: ", but our error names that field already.
-        raise _field_error("spec", *(line.removeprefix("spec: ") for line in error.lines)) from None
+        raise _build_error(*error.problems) from None
 
 
-def _field_error(field: str, *messages: str) -> HttpError:
-    """Return a validation error with one problem of ``field`` for each message.
+def _field_error(field: str, message: str) -> HttpError:
+    return _build_error(FieldProblem(field=field, message=message))
 
-    Both may quote the user's input. Lone surrogates in it are escaped, as UTF-8 cannot encode them.
+
+def _build_error(*problems: FieldProblem) -> HttpError:
+    """Return a validation error.
+
+    Problems may quote the user's input. Its lone surrogates are escaped, as UTF-8 has none.
     """
     return validation_error(
         [
-            FieldProblem(field=_escape_surrogates(field), message=_escape_surrogates(message))
-            for message in messages
+            FieldProblem(
+                field=_escape_surrogates(one["field"]), message=_escape_surrogates(one["message"])
+            )
+            for one in problems
         ]
     )
 

@@ -252,8 +252,9 @@ def _explain_listen_errors(host: str, port: int) -> Iterator[None]:
         yield
     except OSError as error:
         raise SettingsError(
-            f"port: cannot listen on {host}:{port} ({error.strerror}); "
-            "choose another with --port, or 0 for a free one"
+            f"cannot listen on {host}:{port} ({error.strerror}); "
+            "choose another with --port, or 0 for a free one",
+            field="port",
         ) from error
 
 
@@ -274,10 +275,10 @@ def _tls_options(settings: ServerSettings) -> dict[str, Any]:
         context.load_cert_chain(settings.tls_certificate, settings.tls_key, password="")
     except OSError as error:
         text = (
-            f"tls_certificate: cannot be used with its key ({error}); "
+            f"cannot be used with its key ({error}); "
             "give both in PEM format, and the key without a password"
         )
-        raise SettingsError(text) from error
+        raise SettingsError(text, field="tls_certificate") from error
     return {"ssl_context_factory": lambda _config, _default: context}
 
 

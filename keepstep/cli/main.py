@@ -15,7 +15,7 @@ from copy import copy
 from difflib import get_close_matches
 from functools import cache
 from itertools import takewhile
-from typing import Annotated, Any
+from typing import Annotated, Any, NoReturn
 
 import typer
 from typer.core import TyperCommand, TyperGroup, TyperOption
@@ -105,8 +105,9 @@ def insert_separator(
     program_position = argument_positions[leading_arguments]
     if our_options:
         raise BadInput(
-            f"{our_options[0]}: could be for KeepStep or for your program. "
-            f"Put KeepStep's options first, then `-- {words[program_position]} ...`"
+            f"could be for KeepStep or for your program. "
+            f"Put KeepStep's options first, then `-- {words[program_position]} ...`",
+            field=our_options[0],
         )
     return [*words[:program_position], "--", *words[program_position:]], []
 
@@ -324,16 +325,14 @@ def main() -> None:
     except UsageError as error:
         option = getattr(error, "param", None)  # it is set if an option has a bad value
         if option and error.message:
-            message = f"{option.opts[0]}: {error.message}"
-        else:
-            message = error.format_message()
-        _exit_with_error(BadInput(message), as_json)
+            _exit_with_error(BadInput(error.message, field=option.opts[0]), as_json)
+        _exit_with_error(BadInput(error.format_message()), as_json)
     except OSError as error:
         message = f"{error.filename}: {error.strerror}" if error.filename else str(error)
         _exit_with_error(BadInput(message), as_json)
 
 
-def _exit_with_error(error: ClientError, as_json: bool) -> None:
+def _exit_with_error(error: ClientError, as_json: bool) -> NoReturn:
     if as_json:
         show.print_json(error.problem, sys.stderr)
     else:

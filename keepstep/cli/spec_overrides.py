@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Iterable
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import yaml
 
@@ -17,6 +17,9 @@ from keepstep.client.errors import BadInput
 from keepstep.client.submission.yaml_text import RestrictedYamlLoader, explain_yaml_error
 from keepstep.common.validation.duplicate_keys import TWICE
 from keepstep.common.validation.env_expansion import escape_dollars
+
+if TYPE_CHECKING:
+    from keepstep.schemas import FieldProblem
 
 WRONG_FORM = "must have the form FIELD=VALUE, such as env.LR=1e-4 or checkpoint.every_steps=50"
 # PyYAML reads such a number as text if it lacks a point or a sign.
@@ -65,16 +68,16 @@ _TextLoader.yaml_implicit_resolvers = {"n": [("tag:yaml.org,2002:null", re.compi
 def parse_changes(settings: Iterable[str]) -> dict[str, Any]:
     """Return the new values by dotted name. Raises BadInput with one line for each bad setting."""
     changes: dict[str, Any] = {}
-    problems: list[str] = []
+    problems: list[FieldProblem] = []
     for setting in settings:
         name, equals, text = setting.partition("=")
         try:
             value = _parse_value(name, text) if equals else _read_from_environment(name)
         except ValueError as error:
-            problems.append(f"{name or '--set'}: {error}")
+            problems.append({"field": name or "--set", "message": str(error)})
             continue
         if name in changes:
-            problems.append(f"{name}: {TWICE}")
+            problems.append({"field": name, "message": TWICE})
         changes[name] = value
     if problems:
         raise BadInput(*problems)

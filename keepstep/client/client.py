@@ -202,7 +202,7 @@ class Client(NodeClient, AccountClient, TargetClient):
         """
         changed = dict(changes or {})
         if working_dir is not None and changed.get("bundle") is not None:
-            raise BadInput("working_dir: give either working_dir or bundle, not both")
+            raise BadInput("give either working_dir or bundle, not both", field="working_dir")
         # Turn a path into the list of its files to upload. The command line passes such a list
         # itself.
         if isinstance(working_dir, Path | str):
@@ -533,7 +533,9 @@ class Client(NodeClient, AccountClient, TargetClient):
                 first_jobs = self._server.get("/jobs", **query)["items"]
             except ServerDown as error:
                 time.sleep(error.after_s)
-        raise BadInput(f"label: no job has {' and '.join(labels)}; `keepstep ls` lists them")
+        raise BadInput(
+            f"no job has {' and '.join(labels)}; `keepstep ls` lists them", field="label"
+        )
 
     def cancel_all(
         self,

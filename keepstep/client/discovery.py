@@ -167,8 +167,9 @@ def find_server(
     record = read_server_record(folder)
     if requested_origin and not _is_own_server(requested_origin, record):
         raise SettingsError(
-            f"KEEPSTEP_TOKEN: is not set; set it to the token of the server at {address}. "
-            f"The token in {folder} is for another server, so it is not sent there"
+            f"is not set; set it to the token of the server at {address}. "
+            f"The token in {folder} is for another server, so it is not sent there",
+            field="KEEPSTEP_TOKEN",
         )
     # `keepstep join` has written this file.
     if record is None and (folder / MEMBERSHIP_FILE).exists():
@@ -227,4 +228,6 @@ def _normalize_address(address: str) -> _Origin:
             )
     except ValueError:  # the port is not a number
         pass
-    raise SettingsError(f"KEEPSTEP_SERVER: {address!r} must be a URL such as http://127.0.0.1:8765")
+    raise SettingsError(
+        f"{address!r} must be a URL such as http://127.0.0.1:8765", field="KEEPSTEP_SERVER"
+    )

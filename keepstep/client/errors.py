@@ -20,16 +20,23 @@ HOW_TO_START = (
 class ClientError(Exception):
     """Any error of this package.
 
-    ``lines``: one text for each thing that is wrong, with its field, the limit and the remedy.
+    ``problems``: one for each thing that is wrong, with the limit and the remedy. ``field``: the
+    field, option or setting of those that are plain texts. ``lines``: each problem as text.
     """
 
     _STATUS = 422
     _TITLE = "Invalid input"
     _CODE = "invalid_input"
 
-    def __init__(self, *lines: str) -> None:
-        super().__init__("\n".join(lines))
-        self.lines = lines
+    def __init__(self, *problems: str | FieldProblem, field: str = "") -> None:
+        self.problems: list[FieldProblem] = [
+            {"field": field, "message": one} if isinstance(one, str) else one for one in problems
+        ]
+        self.lines = tuple(
+            f"{one['field']}: {one['message']}" if one["field"] else one["message"]
+            for one in self.problems
+        )
+        super().__init__("\n".join(self.lines))
 
     @property
     def problem(self) -> Problem:
@@ -42,18 +49,8 @@ class ClientError(Exception):
             "status": self._STATUS,
             "code": self._CODE,
             "detail": "; ".join(self.lines),
-            "errors": [_parse_field_problem(line) for line in self.lines]
-            if self._STATUS == 422
-            else [],
+            "errors": self.problems if self._STATUS == 422 else [],
         }
-
-
-def _parse_field_problem(line: str) -> FieldProblem:
-    """Split a line of the form "FIELD: MESSAGE". For any other line, the field is empty."""
-    field, colon, message = line.partition(": ")
-    if colon and " " not in field:
-        return {"field": field, "message": message}
-    return {"field": "", "message": line}
 
 
 class BadInput(ClientError):
@@ -125,13 +122,11 @@ class ApiError(ClientError):
             "errors": [],
             **problem,
         }
-        lines = [
-            f"{error['field']}: {error['message']}" if error["field"] else error["message"]
+        problems: list[str | FieldProblem] = [
+            {"field": error["field"], "message": error["message"]}
             for error in with_defaults["errors"] or ()
         ]
-        if not lines:
-            lines = [str(with_defaults["detail"])]
-        super().__init__(*lines)
+        super().__init__(*problems or [str(with_defaults["detail"])])
         self._problem = cast("Problem", with_defaults)
 
     @property

@@ -333,10 +333,10 @@ class HttpTransport:
             requested_url = response.url
             location = response.headers["Location"]
             text = (
-                f"KEEPSTEP_SERVER: {requested_url} redirects to {location}, "
+                f"{requested_url} redirects to {location}, "
                 "where the token is not sent; set it to the address of the server itself"
             )
-            raise SettingsError(text)
+            raise SettingsError(text, field="KEEPSTEP_SERVER")
         if response.status_code < 400:
             return
         response.read()
@@ -384,11 +384,8 @@ def _parse_json(response: httpx.Response) -> dict[str, Any]:
             raise ValueError
         return answer
     except (ValueError, RecursionError):
-        text = (
-            f"KEEPSTEP_SERVER: {response.url} is not a KeepStep server; "
-            "set it to the address of one"
-        )
-        raise SettingsError(text) from None
+        text = f"{response.url} is not a KeepStep server; set it to the address of one"
+        raise SettingsError(text, field="KEEPSTEP_SERVER") from None
 
 
 def _first_sentence(error: Exception) -> str:

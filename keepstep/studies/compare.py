@@ -57,13 +57,16 @@ def plan_trials(study: Study) -> list[Spec]:
     """Raises BadInput."""
     options = study.options
     if not 2 <= len(study.jobs) <= len(LETTERS):
-        raise BadInput(f"FILES: give 2 to {len(LETTERS)} job files, not {len(study.jobs)}")
+        raise BadInput(f"give 2 to {len(LETTERS)} job files, not {len(study.jobs)}", field="FILES")
     if len(options.hours) != (0 if options.wage is None else len(study.jobs)):
-        raise BadInput(f"--hours: needs --wage, and one number for each job: {len(study.jobs)}")
+        raise BadInput(
+            f"needs --wage, and one number for each job: {len(study.jobs)}", field="--hours"
+        )
     if options.until is None and _find_length(study) is None:
         raise BadInput(
-            "--total-steps: is required to price the full run, because no job has success.steps; "
-            "give the steps of the first job"
+            "is required to price the full run, because no job has success.steps; "
+            "give the steps of the first job",
+            field="--total-steps",
         )
     kills = [_plan_kill(study, key) for key in LETTERS[: len(study.jobs)]]
     return [*(spec for _, spec in _plan_speed_trials(study)), *kills]

@@ -81,7 +81,7 @@ class StudyRunner:
         for spec in {_count_nodes(spec): spec for spec in self.planned}.values():
             plan = client.plan(spec)
             if options.nodes and plan["reason"] == Reason.WAITING_FOR_NODES:
-                raise BadInput(f"--nodes: a trial {plan['message']}; leave that size out")
+                raise BadInput(f"a trial {plan['message']}; leave that size out", field="--nodes")
 
     def _read_job(self, source: JobSource, name: str | None) -> StudiedJob:
         loaded = read_job_file(source)

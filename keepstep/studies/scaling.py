@@ -77,9 +77,9 @@ def plan_trials(study: Study) -> list[Spec]:
     """The sizes take turns, so that a busy hour does not hit only one. Raises BadInput."""
     sizes = sorted(set(study.options.nodes))
     if not 2 <= len(sizes) <= 8:
-        raise BadInput("--nodes: needs 2 to 8 different numbers, such as 1,2,4")
+        raise BadInput("needs 2 to 8 different numbers, such as 1,2,4", field="--nodes")
     if study.options.batch not in (None, "fixed", "grows"):
-        raise BadInput(f"--batch: {study.options.batch!r} must be fixed or grows")
+        raise BadInput(f"{study.options.batch!r} must be fixed or grows", field="--batch")
     return [
         change_sections(study.plan_trial(f"{nodes}nodes{repeat + 1}"), resources={"nodes": nodes})
         for repeat in range(study.options.repeats)

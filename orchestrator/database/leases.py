@@ -102,9 +102,10 @@ def _refuse_other_cluster(connection: Connection, cluster: str) -> None:
     previous = connection.scalars(_CLUSTER).one()
     if previous not in ("", cluster) and connection.scalar(_HAS_LIVE_ATTEMPTS):
         raise SettingsError(
-            f"ray_address: jobs of this database run in the cluster {previous}; "
+            f"jobs of this database run in the cluster {previous}; "
             f"a server for {cluster} would start them a second time. "
             "Set KEEPSTEP_RAY_ADDRESS to its previous value, "
             "or end the jobs first (`keepstep down` ends an embedded cluster). "
-            "If that cluster is gone for good, run `keepstep db release`"
+            "If that cluster is gone for good, run `keepstep db release`",
+            field="ray_address",
         )

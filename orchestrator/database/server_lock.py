@@ -28,7 +28,7 @@ _KEEPALIVES = text(
     "SET tcp_keepalives_count = 3; SET tcp_user_timeout = 20000"
 )
 _IN_USE = (
-    "database_url: another server already uses this database, and only one may run. "
+    "another server already uses this database, and only one may run. "
     "Stop it with `keepstep down` on its machine, and try again"
 )
 
@@ -48,7 +48,7 @@ def lock_database(url: str) -> Iterator[None]:
     # Lock a separate file: closing any descriptor of the database would drop SQLite's own locks.
     with lock_file(path.with_name(f"{path.name}.lock")) as is_locked:
         if not is_locked:
-            raise SettingsError(_IN_USE)
+            raise SettingsError(_IN_USE, field="database_url")
         yield
 
 
@@ -59,13 +59,15 @@ def _lock_postgresql(url: str) -> Iterator[None]:
     except ValueError as error:
         raise SettingsError(str(error)) from error
     if engine.dialect.name != "postgresql":
-        raise SettingsError("database_url: a database in memory would lose all jobs; name a file")
+        raise SettingsError(
+            "a database in memory would lose all jobs; name a file", field="database_url"
+        )
     lock = _AdvisoryLock(engine)
     deadline = time.monotonic() + LOCK_WAIT_S
     try:
         while not lock.try_acquire():
             if time.monotonic() > deadline:
-                raise SettingsError(_IN_USE)
+                raise SettingsError(_IN_USE, field="database_url")
             time.sleep(RETRY_S)
         with background_loop("database-lock", lock.keep, lock.stopping.set, RETRY_S):
             yield

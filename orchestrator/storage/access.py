@@ -50,7 +50,7 @@ def restrict_storage(url: str) -> None:
                 ensure_mode(folder, restricted_mode(folder))
     problem = _find_write_exposure(home)
     if problem is not None:
-        raise SettingsError(f"storage: {'; '.join(problem)}")
+        raise SettingsError(f"{'; '.join(problem)}", field="storage")
 
 
 def _is_opened_for_projects(folder: Path) -> bool:

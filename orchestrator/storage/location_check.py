@@ -42,8 +42,9 @@ def require_files(store: SqlStore, url: str) -> None:
     mark = store.installation()
     if store.storage() == url and not _still_has_marker(url, mark):
         raise SettingsError(
-            f"storage: {url} does not hold the files of this database's jobs; put them back first, "
-            f"or create an empty file {url}/{MARKERS_FOLDER}/{mark} to continue without them"
+            f"{url} does not hold the files of this database's jobs; put them back first, "
+            f"or create an empty file {url}/{MARKERS_FOLDER}/{mark} to continue without them",
+            field="storage",
         )
     require_home(store, url)
 
@@ -82,7 +83,8 @@ def _switch_storage(store: SqlStore, old_url: str, url: str, warn: Callable[[str
         marked = _has_marker(url, mark)
     except Exception as error:
         raise SettingsError(
-            f"storage: cannot check whether {url} holds the files of this database's jobs: {error}"
+            f"cannot check whether {url} holds the files of this database's jobs: {error}",
+            field="storage",
         ) from error
     # If the old storage has lost its marker, the files were moved, so the stored URLs of
     # checkpoints must follow. If both have one, the old URLs still work.
@@ -94,10 +96,11 @@ def _switch_storage(store: SqlStore, old_url: str, url: str, warn: Callable[[str
     open_jobs, _ = store.open_jobs()
     if open_jobs:
         raise SettingsError(
-            f"storage: active jobs have their files in {old_url}, not in {url}; "
+            f"active jobs have their files in {old_url}, not in {url}; "
             f"set KEEPSTEP_STORAGE={old_url}, or run `keepstep down` and move all its files "
             f"to {url}, "
-            f"or create an empty file {url}/{MARKERS_FOLDER}/{mark} to continue without them"
+            f"or create an empty file {url}/{MARKERS_FOLDER}/{mark} to continue without them",
+            field="storage",
         )
     warn(
         f"storage: the files of earlier jobs stay in {old_url}, where this server does not look. "

@@ -89,8 +89,9 @@ def join(
     elif token is not None or machine != MachineOptions():
         # Without a URL, the saved membership is reused, so these options would be ignored.
         raise SettingsError(
-            "URL: is missing; add your options to the line that `keepstep node add` prints on "
-            "the server"
+            "is missing; add your options to the line that `keepstep node add` prints on "
+            "the server",
+            field="URL",
         )
     if not service:
         _run_member(folder, as_json, has_token=url is not None)

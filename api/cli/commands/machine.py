@@ -138,8 +138,9 @@ def worker(
     cluster = cluster or load_server_settings().ray_address
     if cluster is None:
         raise SettingsError(
-            "ray_address: which cluster? Give the address of `keepstep head`, "
-            "or set KEEPSTEP_RAY_ADDRESS=host:port"
+            "which cluster? Give the address of `keepstep head`, "
+            "or set KEEPSTEP_RAY_ADDRESS=host:port",
+            field="ray_address",
         )
     machine = MachineOptions(address, cpus, gpus, memory_gb, parse_labels(label), name)
     _announce_start(as_json)
@@ -191,7 +192,7 @@ def parse_labels(texts: list[str] | None) -> dict[str, str]:
     for text in texts or ():
         name, separator, value = text.partition("=")
         if not name or not separator:
-            raise SettingsError(f"--label: {text!r} must have the form NAME=VALUE")
+            raise SettingsError(f"{text!r} must have the form NAME=VALUE", field="--label")
         labels[name] = value
     return labels
 

@@ -37,8 +37,9 @@ def choose_state_dir(state_dir_option: Path | None) -> Path:
     folder = state_folder(explicit_dir)
     if folder.exists() and not is_own(folder.resolve()):
         raise SettingsError(
-            f"--service: runs as root, but {folder} belongs to "
-            f"{describe_owner(folder.resolve())}; {_explain_takeover(folder)}"
+            f"runs as root, but {folder} belongs to "
+            f"{describe_owner(folder.resolve())}; {_explain_takeover(folder)}",
+            field="--service",
         )
     # The service would start empty in root's default folder. Look for an earlier installation in
     # the home of the user who ran sudo.
@@ -48,9 +49,10 @@ def choose_state_dir(state_dir_option: Path | None) -> Path:
         )
         if _had_server(sudo_user_dir):
             raise SettingsError(
-                f"--service: would start without the jobs and history in {sudo_user_dir}. "
+                f"would start without the jobs and history in {sudo_user_dir}. "
                 f"To keep them, {_explain_takeover(sudo_user_dir)}. "
-                f"To start empty, add `--state-dir {folder}`"
+                f"To start empty, add `--state-dir {folder}`",
+                field="--service",
             )
     return folder
 
@@ -85,8 +87,9 @@ def install_server_service(
     # The service has stopped, so a server that still holds the lock was started by hand.
     if server_record.is_lock_held(settings.state_dir):
         raise SettingsError(
-            f"--service: a server already runs on {settings.state_dir}; "
-            "stop it with Ctrl-C, and run this command again"
+            f"a server already runs on {settings.state_dir}; "
+            "stop it with Ctrl-C, and run this command again",
+            field="--service",
         )
     with server_record.hold_state_lock(settings.state_dir):
         # A Ray cluster that still runs is outside the unit, so a reboot would kill it before its

@@ -30,12 +30,13 @@ def require_root_and_systemd() -> None:
     """Raise SettingsError unless this machine runs systemd and we are root."""
     if not Path("/run/systemd/system").is_dir():  # as in sd_booted(3)
         raise SettingsError(
-            "--service: this machine does not run systemd, so leave out this option and use your "
-            "own supervisor"
+            "this machine does not run systemd, so leave out this option and use your "
+            "own supervisor",
+            field="--service",
         )
     if os.geteuid() != 0:
         raise SettingsError(
-            "--service: only root can install a service, so run this command with sudo"
+            "only root can install a service, so run this command with sudo", field="--service"
         )
 
 

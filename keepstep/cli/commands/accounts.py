@@ -73,10 +73,11 @@ def login(
     """
     address = (server or os.environ.get("KEEPSTEP_SERVER", "")).rstrip("/")
     if not address:
-        raise BadInput("URL: is missing; run `keepstep user login https://your-server`")
+        raise BadInput("is missing; run `keepstep user login https://your-server`", field="URL")
     if server and "://" not in address:
         raise BadInput(
-            f"URL: must start with https:// or http://; try `keepstep user login https://{address}`"
+            f"must start with https:// or http://; try `keepstep user login https://{address}`",
+            field="URL",
         )
     if REMOTE_HTTP.match(address) and not as_json:
         show.print_remark(
@@ -86,8 +87,8 @@ def login(
     secret = secret.strip() if secret else read_secret("Token")
     if not secret or not secret.isascii() or not secret.isprintable():
         raise BadInput(
-            "token: is missing or has invalid characters; "
-            "paste the whole token that your admin gave you"
+            "is missing or has invalid characters; paste the whole token that your admin gave you",
+            field="token",
         )
     # Without --certificate, keep trusting the one that the state folder has for this address.
     known_server = discovery.find_server(state_dir, address, secret)

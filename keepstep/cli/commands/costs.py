@@ -81,7 +81,7 @@ def usage(
             _print_ledger(ledger)
         return
     if as_csv and as_json:
-        raise BadInput("--csv: cannot be combined with --json; choose one")
+        raise BadInput("cannot be combined with --json; choose one", field="--csv")
     limit = limit or (sys.maxsize if as_csv else ROWS)
     with connect(state_dir) as client:
         report = client.usage(group_by, since, until, limit)

@@ -47,7 +47,7 @@ def metrics(
     appear once.
     """
     if as_csv and (as_json or tensorboard):
-        raise BadInput("--csv: cannot be combined with --json or --tensorboard; choose one")
+        raise BadInput("cannot be combined with --json or --tensorboard; choose one", field="--csv")
     client = connect(state_dir)
     names = name or ()
     job_id = client.get(job)["id"]
@@ -77,8 +77,9 @@ def _require_metrics(client: Client, job_id: str, names: Sequence[str]) -> None:
     unknown_names = sorted(set(names) - set(job_names))
     if job_names and unknown_names:
         raise BadInput(
-            f"--name: the job has no metric {unknown_names[0]!r}; "
-            f"it has {', '.join(map(repr, job_names[:20]))}"
+            f"the job has no metric {unknown_names[0]!r}; "
+            f"it has {', '.join(map(repr, job_names[:20]))}",
+            field="--name",
         )
 
 
@@ -173,7 +174,8 @@ def _write_events(curves: Iterable[Metric], folder: Path) -> int:
         from tensorboard.summary.writer.event_file_writer import EventFileWriter
     except ImportError as error:
         raise BadInput(
-            f"--tensorboard: cannot load TensorBoard ({error}); install keepstep[tensorboard]"
+            f"cannot load TensorBoard ({error}); install keepstep[tensorboard]",
+            field="--tensorboard",
         ) from error
     count = 0
     folder.mkdir(parents=True, exist_ok=True)

@@ -226,8 +226,8 @@ def _parse_seconds(text: str, option: str) -> float:
     match = re.fullmatch(r"([0-9]{1,9}(?:\.[0-9]+)?) ?(s|m|min|h|)", text)
     if match is None:
         raise BadInput(
-            f"{option}: {text!r} is not a time from now; "
-            "use seconds, or a number with s, m or h, such as 2m"
+            f"{text!r} is not a time from now; use seconds, or a number with s, m or h, such as 2m",
+            field=option,
         )
     number, unit = match.groups()
     return float(number) * {"m": 60, "min": 60, "h": 3600}.get(unit, 1)

@@ -59,12 +59,13 @@ def connect(state_dir: Path | None, reason: str = "") -> Client:
 def choose_file(argument: Path | None, option: Path | None) -> Path:
     """Return the job file, whichever way the user named it. Raises BadInput."""
     if argument and option:
-        raise BadInput(f"FILE: got both {argument} and -f {option}; name one job file")
+        raise BadInput(f"got both {argument} and -f {option}; name one job file", field="FILE")
     file = argument or option
     if file is None:
         raise BadInput(
-            "FILE: is missing; name a job file, such as job.yaml. "
-            "Without one, use `keepstep run python train.py`"
+            "is missing; name a job file, such as job.yaml. "
+            "Without one, use `keepstep run python train.py`",
+            field="FILE",
         )
     return file
 
@@ -82,6 +83,7 @@ def parse_max_cost(text: str) -> float | None:
         return None
     if not re.fullmatch(r"\d{1,13}(\.\d{1,12})?", text):
         raise BadInput(
-            f"--max-cost: {text!r} is not an amount; use a number such as 500 or 12.50, or none"
+            f"{text!r} is not an amount; use a number such as 500 or 12.50, or none",
+            field="--max-cost",
         )
     return float(text)

@@ -99,7 +99,8 @@ def _parse_quota(texts: Sequence[str]) -> dict[str, int]:
 def _parse_gpu_count(option: str, text: str) -> int:
     if not (text.isascii() and text.isdigit() and len(text) < 10):
         raise BadInput(
-            f"{option}: {text!r} is not a number of GPUs; use a whole number such as 16, or none"
+            f"{text!r} is not a number of GPUs; use a whole number such as 16, or none",
+            field=option,
         )
     return int(text)
 

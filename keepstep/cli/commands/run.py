@@ -73,9 +73,9 @@ def run(
         # A single argument is a whole command line, such as "python train.py | tee log".
         command = command_line.split_command(command[0]) if len(command) == 1 else command
     except ValueError as error:
-        raise BadInput(f"command: {error}") from None
+        raise BadInput(f"{error}", field="command") from None
     if not command:
-        raise BadInput("command: is empty; name a program after `--`")
+        raise BadInput("is empty; name a program after `--`", field="command")
     spec: dict[str, Any] = {
         "name": name,
         "framework": framework,
@@ -104,7 +104,9 @@ def parse_gpus(text: str) -> dict[str, Any]:
     """Return the resources for `8`, `H100`, `H100:8` or `H100,H200:8`. Raises BadInput."""
     match = _GPUS.fullmatch(text)
     if match is None:
-        raise BadInput(f"--gpus: must be COUNT or TYPE:COUNT, such as 8 or H100:8, got {text!r}")
+        raise BadInput(
+            f"must be COUNT or TYPE:COUNT, such as 8 or H100:8, got {text!r}", field="--gpus"
+        )
     types = match["types"] or match["only_types"]
     resources: dict[str, Any] = {"gpus_per_node": int(match["count"] or 1)}
     if types:

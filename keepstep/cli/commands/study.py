@@ -130,7 +130,9 @@ def precision(
     Exit codes: 0 the curves agree; 1 they differ; 3 they cannot be compared; 2 not accepted.
     """
     if not 0 < tolerance <= 100:
-        raise BadInput(f"--tolerance: {tolerance:g} must be a percentage above 0, up to 100; try 2")
+        raise BadInput(
+            f"{tolerance:g} must be a percentage above 0, up to 100; try 2", field="--tolerance"
+        )
     files = [choose_file(file, file_option)]
     common = _CommonOptions(html, name, dry_run, as_json, state_dir)
     _run_study(
@@ -244,13 +246,13 @@ def compare(
     if until is not None:
         metric, _, value = until.rpartition("=")
         if not metric or "," in value:
-            raise BadInput(f"--until: {until!r} must be METRIC=VALUE, such as loss=2.0")
+            raise BadInput(f"{until!r} must be METRIC=VALUE, such as loss=2.0", field="--until")
         [target] = _parse_numbers("--until", value, float)
         options |= {"metric": metric, "until": target}
     options["batch"] = "fixed" if same_batch else None
     options["hours"] = _parse_numbers("--hours", hours, float) if hours else []
     if not all(0 <= number <= 1e9 for number in (*options["hours"], wage or 0)):
-        raise BadInput("--hours: these and --wage must be numbers from 0 to 10^9")
+        raise BadInput("these and --wage must be numbers from 0 to 10^9", field="--hours")
     _run_study(
         files,
         _CommonOptions(html, name, dry_run, as_json, state_dir),
@@ -304,7 +306,7 @@ def _parse_numbers(option: str, text: str, number_type: Callable[[str], T]) -> l
         if all(abs(float(part)) < 1e300 for part in parts):  # this also refuses NaN and infinity
             return [number_type(part) for part in parts]
     expected = "whole numbers" if number_type is int else "numbers"
-    raise BadInput(f"{option}: {text!r} must have {expected}, with commas between them")
+    raise BadInput(f"{text!r} must have {expected}, with commas between them", field=option)
 
 
 def _run_study(files: Sequence[Path], common: _CommonOptions, kind: str, **options: Any) -> None:
@@ -315,7 +317,7 @@ def _run_study(files: Sequence[Path], common: _CommonOptions, kind: str, **optio
     from keepstep.studies.study import Options
 
     if not 0 < options["minutes"] <= 10_000:
-        raise BadInput(f"--minutes: {options['minutes']:g} must be above 0, up to 10000")
+        raise BadInput(f"{options['minutes']:g} must be above 0, up to 10000", field="--minutes")
     client = connect(common.state_dir)
     runner = StudyRunner(client, kind, files, Options(**options), common.name, show.print_remark)
     for file, (plan, loaded) in zip(files, runner.plans, strict=True):
@@ -344,8 +346,9 @@ def _run_study(files: Sequence[Path], common: _CommonOptions, kind: str, **optio
             common.html.write_text(render_page(report), encoding="utf-8", errors="replace")
         except OSError as error:
             raise BadInput(
-                f"--html: {common.html} cannot be written ({error.strerror}); "
-                "run this command again with another file; it reuses the finished trials"
+                f"{common.html} cannot be written ({error.strerror}); "
+                "run this command again with another file; it reuses the finished trials",
+                field="--html",
             ) from error
         show.print_remark(f"wrote {common.html}")
     raise typer.Exit(EXIT_CODES.get(report.verdict, 0))

@@ -46,7 +46,7 @@ def add_target(
     url = read_secret("URL")
     if not url:
         raise BadInput(
-            "url: is missing; write it to standard input, or run this command in a terminal"
+            "is missing; write it to standard input, or run this command in a terminal", field="url"
         )
     added = client.add_target(name, project, url, event or ())
     if as_json:

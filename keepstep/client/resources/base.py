@@ -71,6 +71,6 @@ def resource_path(kind: str, name: str) -> str:
     """
     if name in ("", ".", "..") or "/" in name:
         raise BadInput(
-            f"name: {name!r} is not a valid name; use lowercase letters, digits and . _ -"
+            f"{name!r} is not a valid name; use lowercase letters, digits and . _ -", field="name"
         )
     return f"/{kind}/{quote(name, safe='')}"

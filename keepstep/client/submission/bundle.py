@@ -45,8 +45,9 @@ def pack_survey(survey: FolderSurvey) -> PackedBundle:
         size = target.tell()
         if size > MAX_PACKED:
             raise BadInput(
-                f"working_dir: packs to {format_mib(size)}; "
-                f"the limit is {format_mib(MAX_PACKED)}. {_describe_largest(survey.files)}"
+                f"packs to {format_mib(size)}; "
+                f"the limit is {format_mib(MAX_PACKED)}. {_describe_largest(survey.files)}",
+                field="working_dir",
             )
         target.seek(0)
         digest = hashlib.sha256()
@@ -64,19 +65,21 @@ def check_bundle_limits(survey: FolderSurvey) -> FolderSurvey:
     files = survey.files
     if len(files) + len(survey.folders) > MAX_ENTRIES:
         raise BadInput(
-            f"working_dir: has {len(files)} files; the limit is {MAX_ENTRIES}. "
-            f"{_describe_largest(files)}"
+            f"has {len(files)} files; the limit is {MAX_ENTRIES}. {_describe_largest(files)}",
+            field="working_dir",
         )
     if survey.size > MAX_UNPACKED:
         raise BadInput(
-            f"working_dir: has {format_mib(survey.size)} in {len(files)} files; "
-            f"the limit is {format_mib(MAX_UNPACKED)}. {_describe_largest(files)}"
+            f"has {format_mib(survey.size)} in {len(files)} files; "
+            f"the limit is {format_mib(MAX_UNPACKED)}. {_describe_largest(files)}",
+            field="working_dir",
         )
     for file in files:
         if hides_keepstep(file.name):
             raise BadInput(
-                f"working_dir: {file.name}: a top-level `keepstep` module would hide the package "
-                "that scripts import; rename it"
+                f"{file.name}: a top-level `keepstep` module would hide the package "
+                "that scripts import; rename it",
+                field="working_dir",
             )
     return survey
 
@@ -120,9 +123,11 @@ def _add_file(archive: zipfile.ZipFile, file: IncludedFile) -> None:
         with file.path.open("rb") as source, archive.open(entry, "w") as target:
             shutil.copyfileobj(source, target)
     except OSError as error:
-        raise BadInput(f"working_dir: {file.name} cannot be read ({error.strerror})") from error
+        raise BadInput(
+            f"{file.name} cannot be read ({error.strerror})", field="working_dir"
+        ) from error
     if entry.file_size != file.size:
         raise BadInput(
-            f"working_dir: {file.name} changed while it was packed; "
-            "submit again when nothing writes to it"
+            f"{file.name} changed while it was packed; submit again when nothing writes to it",
+            field="working_dir",
         )

@@ -47,10 +47,11 @@ def refuse_home_folder(folder: Path, remedy: str) -> None:
     """
     if Path(os.path.expanduser("~")).resolve().is_relative_to(folder.resolve()):
         raise BadInput(
-            "working_dir: is required here, because the default would upload your home folder "
+            "is required here, because the default would upload your home folder "
             "with its keys. Move the job to a folder of its own. "
             f"To upload it anyway, {remedy.format('.')}. "
-            f"To upload nothing, {remedy.format('null')}"
+            f"To upload nothing, {remedy.format('null')}",
+            field="working_dir",
         )
 
 
@@ -62,9 +63,10 @@ def refuse_written_secrets(written: Mapping[str, Any]) -> None:
     field = find_written_secret(written)
     if field:
         raise BadInput(
-            "working_dir: is required here, because the default could upload this job file with "
+            "is required here, because the default could upload this job file with "
             f"a secret value in `{field}`. Write null there to read the value from your "
-            "environment, or list the file in .keepstepignore and set `working_dir: .`"
+            "environment, or list the file in .keepstepignore and set `working_dir: .`",
+            field="working_dir",
         )
 
 

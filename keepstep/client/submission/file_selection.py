@@ -80,7 +80,7 @@ def survey_folder(root: Path) -> FolderSurvey:
     It reads only the files with ignore rules. Raises BadInput.
     """
     if not root.is_dir():
-        raise BadInput(f"working_dir: {root} is not a folder")
+        raise BadInput(f"{root} is not a folder", field="working_dir")
     files: list[IncludedFile] = []
     folders: set[str] = set()
     left_out: dict[str, list[str]] = {}
@@ -187,8 +187,9 @@ def _walk(root: Path) -> Iterator[tuple[str, os.DirEntry[str], str | None]]:
                 target = Path(entry.path).resolve()
                 if target in folder.ancestors:
                     raise BadInput(
-                        f"working_dir: {name.rstrip('/')} is a link to a folder above it; "
-                        "remove it or list it in .keepstepignore"
+                        f"{name.rstrip('/')} is a link to a folder above it; "
+                        "remove it or list it in .keepstepignore",
+                        field="working_dir",
                     )
                 pending.append(
                     _PendingFolder(Path(entry.path), name, (*folder.ancestors, target), rule)
@@ -204,8 +205,8 @@ def _check_link(link: str, name: str, allowed: list[Path]) -> None:
             "upload it"
         )
         raise BadInput(
-            f"working_dir: {name.rstrip('/')} is a link to {target}, which is outside the folder. "
-            f"{remedy}"
+            f"{name.rstrip('/')} is a link to {target}, which is outside the folder. {remedy}",
+            field="working_dir",
         )
 
 
@@ -215,8 +216,8 @@ def _list_entries(folder: Path) -> list[os.DirEntry[str]]:
             return sorted(entries, key=lambda entry: entry.name)
     except OSError as error:
         raise BadInput(
-            f"working_dir: folder {folder} cannot be read ({error.strerror}); "
-            "list it in .keepstepignore"
+            f"folder {folder} cannot be read ({error.strerror}); list it in .keepstepignore",
+            field="working_dir",
         ) from error
 
 
@@ -231,26 +232,27 @@ def _describe_file(entry: os.DirEntry[str], name: str) -> IncludedFile:
             if isinstance(error, FileNotFoundError)
             else f"cannot be read ({error.strerror})"
         )
-        raise BadInput(f"working_dir: {name} {why}; {remedy}") from error
+        raise BadInput(f"{name} {why}; {remedy}", field="working_dir") from error
     if not stat.S_ISREG(info.st_mode):
         raise BadInput(
-            f"working_dir: {name} is a socket, pipe or device, not a regular file; {remedy}"
+            f"{name} is a socket, pipe or device, not a regular file; {remedy}", field="working_dir"
         )
     if not os.access(entry.path, os.R_OK):
         raise BadInput(
-            f"working_dir: {name} cannot be read (Permission denied); "
-            "give read permission or list it in .keepstepignore"
+            f"{name} cannot be read (Permission denied); "
+            "give read permission or list it in .keepstepignore",
+            field="working_dir",
         )
     try:
         name.encode()
     except UnicodeEncodeError:
         raise BadInput(
-            f"working_dir: {name!r} has no valid UTF-8 name; "
-            "rename it or list it in .keepstepignore"
+            f"{name!r} has no valid UTF-8 name; rename it or list it in .keepstepignore",
+            field="working_dir",
         ) from None
     if "\\" in name:
         raise BadInput(
-            f"working_dir: {name} has a backslash in its name; "
-            "rename it or list it in .keepstepignore"
+            f"{name} has a backslash in its name; rename it or list it in .keepstepignore",
+            field="working_dir",
         )
     return IncludedFile(name, Path(entry.path), info.st_size)

@@ -132,7 +132,9 @@ class IgnoreRules:
         try:
             lines = (self._given_root / name).read_text("utf-8-sig", "replace").splitlines()
         except OSError as error:
-            raise BadInput(f"working_dir: {name} cannot be read ({error.strerror})") from error
+            raise BadInput(
+                f"{name} cannot be read ({error.strerror})", field="working_dir"
+            ) from error
         rules = [
             _Rule(line.rstrip(), f"{name} line {number} ({line.strip()[:100]})")
             for number, line in enumerate(lines, 1)
@@ -184,7 +186,9 @@ def _list_git_paths(folder: Path, also_ignored: Collection[str] = ()) -> set[str
     problem = " ".join(git.stderr.decode(errors="replace").split())
     # Going on could upload secrets that only git knows to be ignored.
     if git.returncode == GIT_FATAL_CODE and "not a git repository" not in problem.lower():
-        raise BadInput(f"working_dir: git cannot list the files to upload. It says: {problem}")
+        raise BadInput(
+            f"git cannot list the files to upload. It says: {problem}", field="working_dir"
+        )
     if git.returncode != 0:
         return None
     files = {Path(name) for name in os.fsdecode(git.stdout).split("\0") if name}

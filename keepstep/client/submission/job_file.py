@@ -14,7 +14,7 @@ from contextlib import nullcontext, suppress
 from dataclasses import dataclass
 from itertools import islice
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import yaml
 
@@ -35,6 +35,9 @@ from keepstep.common.validation.field_paths import (
     is_variable_name,
 )
 from keepstep.launcher.command.translation import DEFAULT_CONFIG, parse_launch
+
+if TYPE_CHECKING:
+    from keepstep.schemas import FieldProblem
 
 MAX_FILE_CHARACTERS = 1024 * 1024  # characters of a job file; the server accepts as many bytes
 MAX_DUPLICATES = 200  # to report; aliases can repeat one very often
@@ -111,7 +114,7 @@ def read_job_file(
     skips_folder = is_file and "working_dir" not in spec and spec.get("bundle") is None
     folder = spec.pop("working_dir", None)
     if folder is not None and spec.get("bundle") is not None:
-        raise BadInput("working_dir: give either working_dir or bundle, not both")
+        raise BadInput("give either working_dir or bundle, not both", field="working_dir")
     problems = [
         *_fill_from_environment(spec, "env"),
         *_fill_from_environment(spec, "secrets"),
@@ -132,12 +135,13 @@ def apply_changes(spec: Mapping[str, Any], changes: Mapping[str, Any]) -> dict[s
     # A sweep's new metric needs its goal too, or the old goal might rank it upside down.
     if "sweep.metric.name" in changes and "sweep.metric.goal" not in changes:
         raise BadInput(
-            "sweep.metric.goal: is required if you change the metric; use minimize or maximize"
+            "is required if you change the metric; use minimize or maximize",
+            field="sweep.metric.goal",
         )
     try:
         return change_fields(spec, changes)
     except ChangeError as error:
-        raise BadInput(str(error)) from None
+        raise BadInput(error.message, field=error.field) from None
 
 
 def survey_working_dir(folder: object, base: Path | None = None) -> FolderSurvey:
@@ -146,14 +150,14 @@ def survey_working_dir(folder: object, base: Path | None = None) -> FolderSurvey
     ``base``: where a relative path begins. Raises BadInput.
     """
     if not (isinstance(folder, str | Path) and str(folder)):
-        raise BadInput("working_dir: must be a path, relative to the job file")
+        raise BadInput("must be a path, relative to the job file", field="working_dir")
     return check_bundle_limits(survey_folder((base or Path()) / Path(folder).expanduser()))
 
 
-def _fill_from_environment(spec: dict[str, Any], section: str) -> list[str]:
+def _fill_from_environment(spec: dict[str, Any], section: str) -> list[FieldProblem]:
     """Replace the nulls in ``spec[section]`` by values from this process's environment.
 
-    Return an error line for each variable that is not set.
+    Return a problem for each variable that is not set.
     """
     values = spec.get(section)
     if not isinstance(values, dict):
@@ -172,14 +176,14 @@ def _fill_from_environment(spec: dict[str, Any], section: str) -> list[str]:
         "has no value, and the environment variable {0} is not set; export {0}, or write a value"
     )
     return [
-        f"{section}.{name}: {missing_template.format(name)}"
+        {"field": f"{section}.{name}", "message": missing_template.format(name)}
         for name in null_names
         if name not in os.environ
     ]
 
 
-def _check_accelerate_defaults(spec: dict[str, Any]) -> list[str]:
-    """Return an error line if the command would read this machine's default Accelerate config.
+def _check_accelerate_defaults(spec: dict[str, Any]) -> list[FieldProblem]:
+    """Return a problem if the command would read this machine's default Accelerate config.
 
     The job does not get that file, so it would train with other settings than it does here.
     """
@@ -195,7 +199,7 @@ def _check_accelerate_defaults(spec: dict[str, Any]) -> list[str]:
     except (ValueError, LookupError, TypeError):  # the server explains a bad spec
         return []
     if launch and launch.reads_default_config():
-        return [f"command: {DEFAULT_CONFIG.format(config_file)}"]
+        return [{"field": "command", "message": DEFAULT_CONFIG.format(config_file)}]
     return []
 
 
@@ -216,15 +220,15 @@ def parse_job_file(text: str, source: str) -> dict[str, Any]:
     try:
         spec, duplicate_fields = _load_spec(text)
     except yaml.YAMLError as error:
-        raise BadInput(f"{source}: not valid YAML: {explain_yaml_error(error)}") from None
+        raise BadInput(f"not valid YAML: {explain_yaml_error(error)}", field=source) from None
     except RecursionError:
-        raise BadInput(f"{source}: is nested too deeply") from None
+        raise BadInput("is nested too deeply", field=source) from None
     if not isinstance(spec, dict):
-        raise BadInput(f"{source}: must be a mapping of fields such as framework and command")
+        raise BadInput("must be a mapping of fields such as framework and command", field=source)
     if duplicate_fields:
-        raise BadInput(
-            *dict.fromkeys(f"{hide_misplaced_secret(field)}: {TWICE}" for field in duplicate_fields)
-        )
+        fields = dict.fromkeys(map(hide_misplaced_secret, duplicate_fields))
+        problems: list[FieldProblem] = [{"field": field, "message": TWICE} for field in fields]
+        raise BadInput(*problems)
     return spec
 
 

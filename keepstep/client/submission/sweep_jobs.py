@@ -35,7 +35,7 @@ def expand_sweep(spec: Mapping[str, Any]) -> list[Spec]:
     sweep = parse_sweep(spec.get("sweep"))
     for section in ("env", "labels"):
         if not isinstance(spec.get(section, {}), dict):
-            raise BadInput(f"{section}: must be a mapping of names to values")
+            raise BadInput("must be a mapping of names to values", field=section)
     shared = {name: value for name, value in spec.items() if name != "sweep"}
     shared["max_parallel"] = {"label": NAME_LABEL, "jobs": sweep.max_parallel}
     if type(spec.get("max_cost")) in (int, float):
@@ -49,8 +49,9 @@ def expand_sweep(spec: Mapping[str, Any]) -> list[Spec]:
     line = spec.get("command")
     if isinstance(line, str) and len({one["command"] == line for one in specs}) > 1:
         raise BadInput(
-            "command: needs a shell for only some of the sweep's values, such as those with quotes "
-            "or *. Write it as a list, which passes each value on unchanged"
+            "needs a shell for only some of the sweep's values, such as those with quotes "
+            "or *. Write it as a list, which passes each value on unchanged",
+            field="command",
         )
     return specs
 

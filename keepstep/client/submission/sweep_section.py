@@ -52,19 +52,22 @@ class Sweep:
 def parse_sweep(section: object) -> Sweep:
     """Validate the section ``sweep``, and draw its values. Raises BadInput."""
     if not isinstance(section, dict):
-        raise BadInput("sweep: must be a mapping, such as {parameters: {LR: [0.01, 0.1]}}")
+        raise BadInput("must be a mapping, such as {parameters: {LR: [0.01, 0.1]}}", field="sweep")
     given = {name: value for name, value in section.items() if value is not None}
     if "halving" in given:
         raise BadInput(
-            "sweep.halving: was removed in 0.4; remove it to run all jobs to their end, "
-            "or stop weak ones with Optuna, as examples/char_lm/halving.py does"
+            "was removed in 0.4; remove it to run all jobs to their end, "
+            "or stop weak ones with Optuna, as examples/char_lm/halving.py does",
+            field="sweep.halving",
         )
     for name in given:
         if name not in FIELDS:
-            raise BadInput(f"sweep.{name}: unknown field; use {', '.join(FIELDS)}")
+            raise BadInput(f"unknown field; use {', '.join(FIELDS)}", field=f"sweep.{name}")
     written = given.get("parameters")
     if not isinstance(written, dict) or not 1 <= len(written) <= 32:
-        raise BadInput("sweep.parameters: must name 1 to 32 variables, such as {LR: [0.01, 0.1]}")
+        raise BadInput(
+            "must name 1 to 32 variables, such as {LR: [0.01, 0.1]}", field="sweep.parameters"
+        )
     parameters = {name: _parse_parameter(name, value) for name, value in written.items()}
     count = _read_integer(given, "count", range(1, MAX_JOBS + 1), default=0)
     seed = _read_integer(given, "seed", range(2**32), default=0)
@@ -78,7 +81,9 @@ def parse_sweep(section: object) -> Sweep:
 def _read_integer(section: Mapping[str, Any], name: str, allowed: range, default: int) -> int:
     value = section.get(name, default)
     if type(value) is not int or (name in section and value not in allowed):
-        raise BadInput(f"sweep.{name}: must be a whole number from {allowed[0]} to {allowed[-1]}")
+        raise BadInput(
+            f"must be a whole number from {allowed[0]} to {allowed[-1]}", field=f"sweep.{name}"
+        )
     return value
 
 
@@ -86,14 +91,15 @@ def _parse_parameter(name: str, written: object) -> Choices | Interval:
     field = f"sweep.parameters.{name}"
     if isinstance(written, list | tuple):
         if not written or not all(isinstance(value, str | int | float) for value in written):
-            raise BadInput(f"{field}: must have at least one value, and only strings or numbers")
+            raise BadInput("must have at least one value, and only strings or numbers", field=field)
         return tuple(
             str(value).lower() if isinstance(value, bool) else str(value) for value in written
         )
     if not isinstance(written, dict) or [*written] not in (["uniform"], ["log_uniform"], ["range"]):
         raise BadInput(
-            f"{field}: must be a list of values, {{uniform: [low, high]}}, "
-            "{log_uniform: [low, high]} or {range: [first, last]}"
+            "must be a list of values, {uniform: [low, high]}, "
+            "{log_uniform: [low, high]} or {range: [first, last]}",
+            field=field,
         )
     ((kind, ends),) = written.items()
     # Ends that are not two numbers stay NaN, and so fail the next check. YAML reads 1e-4 as text.
@@ -102,14 +108,14 @@ def _parse_parameter(name: str, written: object) -> Choices | Interval:
         low, high = map(float, ends if isinstance(ends, list | tuple) else ())
     if not -1e15 <= low <= high <= 1e15:
         raise BadInput(
-            f"{field}: {kind} needs two numbers between -10^15 and 10^15, the lower one first"
+            f"{kind} needs two numbers between -10^15 and 10^15, the lower one first", field=field
         )
     if kind == "log_uniform" and low <= 0:
-        raise BadInput(f"{field}: log_uniform needs numbers above 0; use uniform")
+        raise BadInput("log_uniform needs numbers above 0; use uniform", field=field)
     if kind != "range":
         return Interval(low, high, is_logarithmic=kind == "log_uniform")
     if not (low.is_integer() and high.is_integer()):
-        raise BadInput(f"{field}: range needs whole numbers; use uniform")
+        raise BadInput("range needs whole numbers; use uniform", field=field)
     return range(int(low), int(high) + 1)
 
 
@@ -119,16 +125,18 @@ def _parse_objective(written: object) -> Objective:
         or not isinstance(written.get("name"), str)
         or not written.keys() <= {"name", "goal"}
     ):
-        raise BadInput("sweep.metric: must be {name, goal}, such as {name: loss, goal: minimize}")
+        raise BadInput(
+            "must be {name, goal}, such as {name: loss, goal: minimize}", field="sweep.metric"
+        )
     name = written["name"].lower()
     if "goal" not in written and _HIGHER_IS_BETTER.search(name) and "loss" not in name:
         raise BadInput(
-            "sweep.metric.goal: is required, because higher values of this metric are usually "
-            "better; use maximize"
+            "is required, because higher values of this metric are usually better; use maximize",
+            field="sweep.metric.goal",
         )
     goal = written.get("goal", "minimize")
     if goal not in ("minimize", "maximize"):
-        raise BadInput("sweep.metric.goal: must be minimize or maximize")
+        raise BadInput("must be minimize or maximize", field="sweep.metric.goal")
     return Objective(written["name"], goal)
 
 
@@ -143,7 +151,8 @@ def _draw_values(
     if len(grid) < len(parameters):
         if not count:
             raise BadInput(
-                "sweep.count: is required with uniform or log_uniform; say how many jobs to draw"
+                "is required with uniform or log_uniform; say how many jobs to draw",
+                field="sweep.count",
             )
         return [
             {
@@ -155,12 +164,13 @@ def _draw_values(
     size = math.prod(map(len, grid.values()))
     if count > size:
         raise BadInput(
-            f"sweep.count: is more than the {size} combinations of the parameters; leave it out"
+            f"is more than the {size} combinations of the parameters; leave it out",
+            field="sweep.count",
         )
     if (count or size) > MAX_JOBS:
         raise BadInput(
-            f"sweep.parameters: have more than {MAX_JOBS} combinations; "
-            "use fewer values, or set sweep.count"
+            f"have more than {MAX_JOBS} combinations; use fewer values, or set sweep.count",
+            field="sweep.parameters",
         )
     indexes = _sample_indexes(size, count, seed) if 0 < count < size else range(size)
     return [_find_grid_point(grid, index) for index in indexes]

@@ -47,7 +47,7 @@ def machine_name() -> str:
 def check_name(name: str) -> str:
     """Return the value of ``--name``. Raises SettingsError."""
     if not is_valid_name(name):
-        raise SettingsError(f"--name: {name!r} cannot be the name of a node. {NAME_RULE}")
+        raise SettingsError(f"{name!r} cannot be the name of a node. {NAME_RULE}", field="--name")
     return name
 
 

@@ -34,12 +34,12 @@ def resolve_host(host: str) -> str:
         _listen_briefly(address, port=0)  # fails unless the address is this machine's
     except (OSError, UnicodeError) as error:
         raise SettingsError(
-            f"host: {host} is not an address of this machine; {USE_OWN_ADDRESS}"
+            f"{host} is not an address of this machine; {USE_OWN_ADDRESS}", field="host"
         ) from error
     if ip_address(address).is_loopback or ip_address(address).is_unspecified:
         raise SettingsError(
-            f"host: {host} means {address} here, which other machines cannot reach; "
-            f"{USE_OWN_ADDRESS}"
+            f"{host} means {address} here, which other machines cannot reach; {USE_OWN_ADDRESS}",
+            field="host",
         )
     return address
 
@@ -55,16 +55,17 @@ def choose_network(state_dir: Path, host: str) -> ClusterNetwork:
     if saved:
         if not _is_free(wildcard, saved.port):
             raise SettingsError(
-                f"ray: another program has port {saved.port}, where joined machines look for the "
-                "cluster; stop it first"
+                f"another program has port {saved.port}, where joined machines look for the "
+                "cluster; stop it first",
+                field="ray",
             )
         return replace(saved, host=host)
     for port in PORTS:
         if _is_free(wildcard, port):
             return ClusterNetwork(secrets.token_hex(32), port, host)
     raise SettingsError(
-        f"ray: other programs have all ports from {PORTS[0]} to {PORTS[-1]}; "
-        "free one for the cluster"
+        f"other programs have all ports from {PORTS[0]} to {PORTS[-1]}; free one for the cluster",
+        field="ray",
     )
 
 

@@ -240,13 +240,15 @@ class EmbeddedCluster:
             if wanted not in (None, actual):
                 shown = "all" if actual is None else actual
                 raise SettingsError(
-                    f"{option}: the running cluster has {shown}, not {wanted}; "
-                    f"leave out `--{option}`, or first run `keepstep down`"
+                    f"the running cluster has {shown}, not {wanted}; "
+                    f"leave out `--{option}`, or first run `keepstep down`",
+                    field=option,
                 )
         if self._labels not in (None, cluster.labels):
             raise SettingsError(
-                "local_labels: the running cluster has other labels; "
-                "leave the setting out, or first run `keepstep down`"
+                "the running cluster has other labels; "
+                "leave the setting out, or first run `keepstep down`",
+                field="local_labels",
             )
 
     def gone(self) -> str | None:

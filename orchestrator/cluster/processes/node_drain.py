@@ -48,7 +48,7 @@ def read_drain_seconds() -> float | None:
         seconds = math.nan
     if not 0 <= seconds < math.inf:
         raise SettingsError(
-            f"{DRAIN_SECONDS}: {text!r} must be a number of seconds, such as {DEFAULT_S:g}"
+            f"{text!r} must be a number of seconds, such as {DEFAULT_S:g}", field=DRAIN_SECONDS
         )
     return seconds
 

@@ -15,8 +15,8 @@ REST = '"framework": "plain", "command": ["true"]'
 LONG = "x" * 201
 
 SPECS = {  # fields added to a valid spec -> (field, part of the message)
-    '"name": "a", "name": "b"': ("spec", "name: is given twice"),
-    '"name": "a", "env": {"A": "1", "A": "1"}': ("spec", "env.A: is given twice"),
+    '"name": "a", "name": "b"': ("name", "is given twice"),
+    '"name": "a", "env": {"A": "1", "A": "1"}': ("env.A", "is given twice"),
     '"name": "a", "resources": {"cpus_per_node": NaN}': ("resources.cpus_per_node", "must be a finite number"),
     '"name": "a", "resources": {"memory_gb": Infinity}': ("resources.memory_gb", "must be a finite number"),
     '"name": "a", "resources": {"memory_gb": -Infinity}': ("resources.memory_gb", "must be a finite number"),
