@@ -159,29 +159,6 @@ class HttpTransport:
             )
         )
 
-    def put(self, path: str, content: bytes) -> Any:
-        """Send bytes without a retry, and return the parsed response.
-
-        The server answers 408 if the bytes arrive too slowly. That raises ServerDown, just as a
-        broken connection does.
-        """
-        headers = {"Content-Type": "application/octet-stream"}
-        try:
-            return _parse_json(
-                self._send(
-                    "PUT",
-                    path,
-                    content=content,
-                    headers=headers,
-                    tries=1,
-                    timeout=httpx.Timeout(300.0, connect=5.0),
-                )
-            )
-        except ApiError as error:
-            if error.problem["status"] == 408:
-                raise ServerDown(str(error), nothing_listens=False) from error
-            raise
-
     def delete(self, path: str, timeout: float | None = 300.0, **params: Any) -> Any:
         """Send a DELETE once, and return the parsed response if it has a body."""
         params = _drop_none_values(params)
