@@ -49,7 +49,7 @@ def assert_ctrl_c_interrupts_and_then_kills(command: list[str]) -> None:
 
 def test_a_job_without_a_file_can_be_inspected(server: Server, tmp_path: Path) -> None:
     def keepstep(verb: str, *arguments: str) -> list[str]:
-        return [str(KEEPSTEP), verb, "--state-dir", str(server.state_dir), *arguments]
+        return [str(KEEPSTEP), *verb.split(), "--state-dir", str(server.state_dir), *arguments]
 
     (tmp_path / "waits.py").write_text("import time\nprint('waiting'); time.sleep(600)\n")
     run = keepstep("run", "-d", "--nodes", "2", "--set", f"secrets.KEY={SECRET}", "--", "python waits.py")
@@ -57,8 +57,7 @@ def test_a_job_without_a_file_can_be_inspected(server: Server, tmp_path: Path) -
     try:
         wait_for("both ranks", lambda: client.get(job)["state"] == "RUNNING" and client.logs(job).count("waiting") == 2)
         assert (
-            subprocess.check_output(keepstep("job", "stacks", "waits"), text=True)
-            == "ranks 0-1\n  main thread\n    <module> (waits.py:2)\n"
+            subprocess.check_output(keepstep("job stacks", "waits"), text=True) == "ranks 0-1\n  main thread\n    <module> (waits.py:2)\n"
         )
         command = keepstep("exec", job, "--rank", "1", "--", "sh", "-c", f"cat; echo $RANK $KEY >&2; exit 7 # {SECRET}")
         done = subprocess.run(command, input=bytes(range(256)) * 1000, capture_output=True, check=False)
