@@ -35,7 +35,6 @@ if TYPE_CHECKING:
 
     from orchestrator.cluster.connection import RayCluster
     from orchestrator.jobs.store.sql_store import SqlStore
-    from orchestrator.nodes.model.records import NodeRecord
 
 log = logging.getLogger(__name__)
 
@@ -128,27 +127,6 @@ def read_accounts(settings: ServerSettings) -> tuple[list[Project], list[UserRec
         return [], []
     with open_database(settings.database_url) as engine:
         return list(SqlProjects(engine).all().values()), SqlAccounts(engine).users()
-
-
-def list_workers(settings: ServerSettings) -> list[NodeRecord]:
-    """Return the workers that the server lists, also lost ones.
-
-    Empty if the database is not up to date. Raises like ``read_accounts``.
-    """
-    from orchestrator.nodes.rules.observation import is_forgotten
-    from orchestrator.nodes.store.nodes import SqlNodes
-
-    if not is_database_current(settings):
-        return []
-    with open_database(settings.database_url) as engine:
-        return [
-            record
-            for record in SqlNodes(engine).records().values()
-            # A node without CPUs for jobs, such as a head that runs none, is not a worker. A lost
-            # node is forgotten after a day, or once a person has cleared its conditions, unless it
-            # is cordoned.
-            if record.seen.cpus > 0 and not is_forgotten(record, time.time())
-        ]
 
 
 def try_secrets(settings: ServerSettings, keys: Sequence[str]) -> int:
@@ -299,9 +277,10 @@ def end_cluster_at_other_host(settings: ServerSettings, say: Callable[[str], Non
     joined_at = saved_options.load_host(settings.state_dir)
     if joined_at not in ("", settings.cluster_host):
         raise SettingsError(
-            f"host: other machines join this cluster at {joined_at}, "
+            f"other machines join this cluster at {joined_at}, "
             f"and {settings.host} may cut them off; "
-            f"use `--host {joined_at}`, or first run `keepstep down`"
+            f"use `--host {joined_at}`, or first run `keepstep down`",
+            field="host",
         )
     address = resolve_host(settings.cluster_host) if settings.cluster_host else ""
     cluster = embedded_cluster.find_cluster(settings.state_dir)

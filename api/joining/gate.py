@@ -37,7 +37,7 @@ from orchestrator.cluster.processes.cluster_record import ClusterRecord
 from orchestrator.errors import RefusedError, Unavailable
 from orchestrator.nodes.model.node import Node, NodeState
 from orchestrator.settings import ServerSettings, access_token
-from workers.health import admission, storage_proof
+from workers.health import admission
 from workers.health.admission import AdmissionError, run_check
 
 ON_LOOPBACK = (
@@ -163,12 +163,6 @@ class JoinGate:
             time=time.time(),
         )
 
-    def respond(self, challenge: messages.StorageChallenge) -> messages.StorageResponse:
-        """Answer a machine's challenge, which tests whether both see the same storage."""
-        return messages.StorageResponse(
-            problem=storage_proof.respond(self._settings.storage, challenge.nonce)
-        )
-
     def decide(
         self, request: messages.JoinRequest, caller: str, issuer: Principal
     ) -> messages.JoinVerdict:
@@ -199,9 +193,10 @@ class JoinGate:
             status=409 if failed_checks else 200,
         )
         self._control.store.audit.add(entry)
-        sentences = [f"{finding.name}: {finding.sentence}" for finding in problems]
         return messages.JoinVerdict(
-            problems=sentences, ray_token=None if failed_checks else cluster.token
+            problems=[finding.sentence for finding in problems],
+            checks=[finding.name for finding in problems],
+            ray_token=None if failed_checks else cluster.token,
         )
 
     def _running_cluster(self) -> ClusterRecord:

@@ -160,29 +160,6 @@ class HttpTransport:
             )
         )
 
-    def put(self, path: str, content: bytes) -> Any:
-        """Send bytes without a retry, and return the parsed response.
-
-        The server answers 408 if the bytes arrive too slowly. That raises ServerDown, just as a
-        broken connection does.
-        """
-        headers = {"Content-Type": "application/octet-stream"}
-        try:
-            return _parse_json(
-                self._send(
-                    "PUT",
-                    path,
-                    content=content,
-                    headers=headers,
-                    tries=1,
-                    timeout=httpx.Timeout(300.0, connect=5.0),
-                )
-            )
-        except ApiError as error:
-            if error.problem["status"] == 408:
-                raise ServerDown(str(error), nothing_listens=False) from error
-            raise
-
     def delete(self, path: str, timeout: float | None = 300.0, **params: Any) -> Any:
         """Send a DELETE once, and return the parsed response if it has a body."""
         params = _drop_none_values(params)
@@ -334,10 +311,10 @@ class HttpTransport:
             requested_url = response.url
             location = response.headers["Location"]
             text = (
-                f"KEEPSTEP_SERVER: {requested_url} redirects to {location}, "
+                f"{requested_url} redirects to {location}, "
                 "where the token is not sent; set it to the address of the server itself"
             )
-            raise SettingsError(text)
+            raise SettingsError(text, field="KEEPSTEP_SERVER")
         if response.status_code < 400:
             return
         response.read()
@@ -385,11 +362,8 @@ def _parse_json(response: httpx.Response) -> dict[str, Any]:
             raise ValueError
         return answer
     except (ValueError, RecursionError):
-        text = (
-            f"KEEPSTEP_SERVER: {response.url} is not a KeepStep server; "
-            "set it to the address of one"
-        )
-        raise SettingsError(text) from None
+        text = f"{response.url} is not a KeepStep server; set it to the address of one"
+        raise SettingsError(text, field="KEEPSTEP_SERVER") from None
 
 
 def _first_sentence(error: Exception) -> str:

@@ -35,10 +35,6 @@ from workers.policy.diagnosis.incidents import with_lost_steps
 from workers.policy.model.causes import FailureCause
 from workers.policy.recovery.budget import BUDGET_BY_CLASS, count_spent, trim_failures
 
-# The coordinator ends these attempts itself: to make room, or because they have too few nodes.
-REQUEUED = (Reason.PREEMPTED, Reason.WAITING_FOR_NODES)
-# Such ends do not count as lack of progress.
-ON_PURPOSE = (Reason.TAKEN_DOWN, Reason.STOPPING, *REQUEUED)
 CAUSE_OF_LOSS = {
     Reason.CANNOT_START: FailureCause.CANNOT_START,
     Reason.STORAGE_UNAVAILABLE: FailureCause.STORAGE_UNAVAILABLE,
