@@ -243,7 +243,8 @@ async def stream_logs(
         cursor.note_id = story.unsent[-selection.tail - 1].id or 0
     list(story.take_through(cursor.note_id))
     yield log_format.format_job("job", story.job)
-    restart_seen_at: float | None = None  # since when we know of a later generation
+    later: list[tuple[int, int]] = []  # the generations after the cursor's, as far as we know
+    restart_seen_at: float | None = None  # since when we know of one
     # Each pass sends the new output of the cursor's generation. If there is none, it moves on to
     # the next generation, ends the stream, or waits.
     while True:
@@ -256,7 +257,7 @@ async def stream_logs(
             if _visible_job_state(story.job) != _visible_job_state(previous_job):
                 yield log_format.format_job("job", story.job)
         expects_more = selection.follow and not story.job.state.final
-        later = await lane.run_with_timeout(_list_later_generations, logs, cursor)
+        later = later or await lane.run_with_timeout(_list_later_generations, logs, cursor)
         # Hold nothing back if nothing more can come in this generation.
         flush = not expects_more or _is_settled(later, story.job, restart_seen_at)
         lines = _read_generation(logs, selection.rank, story, cursor, flush)
@@ -269,7 +270,8 @@ async def stream_logs(
         if has_sent:
             sent_at = time.monotonic()
         elif flush and later and selection.generation is None:
-            next_cursor = start_cursors.get(later[0]) or LogStreamCursor(*later[0])
+            next_generation = later.pop(0)
+            next_cursor = start_cursors.get(next_generation) or LogStreamCursor(*next_generation)
             cursor = replace(next_cursor, note_id=cursor.note_id)
             restart_seen_at = None
         elif flush:
@@ -290,9 +292,13 @@ def _is_settled(later: list[tuple[int, int]], job: Job, restart_seen_at: float |
     Output may still arrive for one poll after a restart. The server learns of the restart a little
     later, together with its cause.
     """
-    if not later or restart_seen_at is None:
-        return len(later) > 1 and job.generation >= later[0][1]
-    return job.generation >= later[0][1] or time.monotonic() - restart_seen_at > VERDICT_S
+    if not later:
+        return False
+    _, next_generation = later[0]
+    is_known = job.generation >= next_generation
+    if restart_seen_at is None:  # after two restarts, the output is complete
+        return is_known and len(later) > 1
+    return is_known or time.monotonic() - restart_seen_at > VERDICT_S
 
 
 def _visible_job_state(job: Job) -> tuple[object, ...]:
