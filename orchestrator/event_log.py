@@ -5,7 +5,6 @@ from __future__ import annotations
 import logging
 from collections.abc import Iterable
 
-from keepstep.protocol.reasons import mark_if_from_job
 from orchestrator.jobs.model.entities import JobEvent
 from orchestrator.nodes.model.records import NodeEventRecord
 
@@ -22,8 +21,7 @@ def log_events(*events: JobEvent) -> None:
             "rank": event.rank,
             "reason": event.reason,
         }
-        # ``mark_if_from_job`` puts "[job]" before a message that contains text written by the job.
-        _log.info("%s", mark_if_from_job(event.message, event.source), extra=log_fields)
+        _log.info("%s", event.message, extra=log_fields)
 
 
 def log_node_events(events: Iterable[NodeEventRecord]) -> None:

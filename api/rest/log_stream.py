@@ -38,7 +38,6 @@ from api.rest.log_story import LAST, JobStory, describe_victims, precedes
 from api.rest.serializers.jobs import describe_protection
 from keepstep.common.formatting.log_lines import NO_TIME, label_line, label_note
 from keepstep.common.validation.invisible_characters import escape_character, is_hidden
-from keepstep.protocol.reasons import mark_if_from_job
 from orchestrator.jobs.model.entities import Job, JobEvent
 from orchestrator.storage.logs import (
     LONGEST_LINE,
@@ -211,7 +210,7 @@ LogFormat = PlainTextFormat | EventFormat
 
 def _format_note_text(note: JobEvent) -> str:
     """Return one line without control characters, because the message may quote the job."""
-    text = " ".join(mark_if_from_job(note.message, note.source).split())
+    text = " ".join(note.message.split())
     return "".join(escape_character(each) if is_hidden(each) else each for each in text)
 
 

@@ -219,8 +219,3 @@ RECURRING = frozenset(
         EventReason.SLOWDOWN,
     }
 )
-
-
-def mark_if_from_job(message: str, source: str = "job") -> str:
-    """Return the message for people to read. If the job has written any of it, it says so first."""
-    return message if source == CONTROL or not message else f"[job] {message}"

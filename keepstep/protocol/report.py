@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Annotated
 
+from keepstep.protocol.sanitizing import quote_job_text
 from keepstep.system.compat import StrEnum
 
 # A string that KeepStep, the job spec or code defines. All other strings may contain a script's
@@ -67,7 +68,8 @@ class ErrorReport:
     @property
     def summary(self) -> str:
         first_line = next(iter(self.message.strip().splitlines()), "")
-        return f"{self.type}: {first_line[:300]} ({self.place})"
+        quoted = quote_job_text(f"{self.type}: {first_line[:300]}")
+        return f"{quoted} ({self.place})"
 
 
 @dataclass(frozen=True)

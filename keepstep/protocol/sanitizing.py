@@ -66,6 +66,12 @@ def cut_text(text: str, limit: int) -> str:
     return text if len(text) <= limit else text[: limit - len(CUT_MARK)] + CUT_MARK
 
 
+def quote_job_text(text: str) -> str:
+    """Put text that a job can choose into quotes that it cannot end, so it cannot pose as ours."""
+    inner = text.replace('"', "'")
+    return f'"{inner}"' if inner else ""
+
+
 def escape_text(text: str) -> str:
     """Escape NUL and lone surrogates, which databases and most encoders refuse."""
     if text.isascii() and "\0" not in text:

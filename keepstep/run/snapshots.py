@@ -52,7 +52,7 @@ from keepstep.state.tree import CAPTURE_ERRORS, StateError
 INTERVAL = "snapshot_interval"  # name of the attached state
 SAVE_ERRORS = (*CAPTURE_ERRORS, PatchMismatch)  # what a state that cannot be saved may raise
 NO_SLOT = (
-    "Step {step} is not saved, because all snapshot slots are in use. "
+    "Step {step} is not saved, because older snapshots are still in use. "
     "The newest snapshot has step {newest}. Enlarge shared memory"
 )
 

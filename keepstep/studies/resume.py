@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from keepstep.protocol.reasons import EventReason, Reason, mark_if_from_job
+from keepstep.protocol.reasons import EventReason, Reason
+from keepstep.protocol.sanitizing import quote_job_text
 from keepstep.studies.findings import Findings
 from keepstep.studies.study import Spec, Study, change_sections
 from keepstep.studies.trial import Trial
@@ -28,7 +29,7 @@ def conclude(study: Study) -> Findings:
     return Findings(
         verdict,
         message,
-        notes=[f"Warning {one['reason']}: {mark_if_from_job(one['message'])}" for one in warnings],
+        notes=[f"Warning {one['reason']}: {one['message']}" for one in warnings],
         data={"step": trial.kill and trial.kill["last_step"], "warnings": warnings},
     )
 
@@ -62,7 +63,7 @@ def judge_kill(trial: Trial) -> tuple[str, str]:
     for reason in (EventReason.RESUME_DIFFERS, EventReason.LOOP_STARTS_OVER):
         if text := trial.find_event(reason):
             return "differs", f"{after}, training changed. {text}"
-    detail = mark_if_from_job(kill["verification_detail"]).rstrip(".")
+    detail = quote_job_text(kill["verification_detail"]).rstrip(".")
     if kill["verification"] not in ("exact", "close"):
         return "unknown", f"{after}, KeepStep could not verify the resume. {detail}."
     if kill["warnings"]:  # they name state that one step may not read

@@ -24,7 +24,7 @@ from keepstep.client.client import FINAL, POLL_S, Client
 from keepstep.client.errors import ApiError, BadInput, ServerDown
 from keepstep.client.submission.job_file import LoadedJobSpec, read_job_file
 from keepstep.common.formatting.units import format_number, format_quantity
-from keepstep.protocol.reasons import Reason, mark_if_from_job
+from keepstep.protocol.reasons import Reason
 from keepstep.protocol.roles import is_serving_role
 from keepstep.studies import compare, precision, preflight, resume, scaling
 from keepstep.studies.findings import Findings, Report
@@ -161,7 +161,7 @@ class StudyRunner:
             while job["state"] not in FINAL:
                 if (job["state"], job["reason"]) != shown:
                     shown = job["state"], job["reason"]
-                    message = mark_if_from_job(job["message"], job["message_source"])
+                    message = job["message"]
                     self._say(f"{job['name']} ({job['id']}) {job['state']}: {message}")
                 time.sleep(POLL_S)
                 with suppress(ServerDown):

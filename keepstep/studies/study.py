@@ -66,12 +66,8 @@ class Reliability(NamedTuple):
 
     @property
     def note(self) -> str:
-        return (
-            f"This cluster had {format_quantity(self.failures, 'failure')} in "
-            f"{self.node_hours:,.1f} node hours of the last 30 days. "
-            "Together with a published rate, which counts as one failure, "
-            f"KeepStep expects one failure in {self.node_hours_per_failure:,.0f} node hours."
-        )
+        days = format_quantity(round(self.node_hours_per_failure / 24, 1), "day")
+        return f"Assumes one failure per node every {days}."
 
 
 @dataclass(frozen=True)

@@ -8,7 +8,7 @@ from functools import cached_property
 from statistics import fmean, median
 from typing import TYPE_CHECKING, NamedTuple
 
-from keepstep.protocol.reasons import Reason, mark_if_from_job
+from keepstep.protocol.reasons import Reason
 from keepstep.protocol.trial_facts import TrialFacts, read_facts
 
 if TYPE_CHECKING:
@@ -123,7 +123,7 @@ class Trial:
         """Return the first event with this reason as a sentence, or None."""
         for event in self.events:
             if event["reason"] == reason:
-                return f"{mark_if_from_job(event['message'], event['source']).rstrip('.')}."
+                return f"{event['message'].rstrip('.')}."
         return None
 
     @property
@@ -147,7 +147,7 @@ class Trial:
                 f"{job['name']} reached the study's time limit at step {job['best_step'] or 0}. "
                 "Raise --minutes, or lower --steps."
             )
-        message = mark_if_from_job(job["message"], job["message_source"]).rstrip(".")
+        message = job["message"].rstrip(".")
         return (
             f"{job['name']} ended as {job['state']}: {message}. "
             f"Run `keepstep get {job['id']}` for more."

@@ -135,7 +135,7 @@ class NodeSetup:
             self._folders.create()
             self._launcher.start(self._launcher.runtime, self.working_dir)
         except OSError as error:
-            self._launcher.give_up(f"cannot start its launcher: {error}")
+            self._launcher.give_up(f"cannot start the job's Python: {error}")
 
     async def reaches_working_dir(self) -> bool:
         """Return whether the working directory is usable. With an object store, it is local."""

@@ -494,7 +494,7 @@ class Coordinator:
                     f"rank {rank} is not running; try again when the job trains"
                 ) from None
             # This drill kills the agent. On a busy node, that happens before its answer is sent.
-            return f"the agent of rank {rank} has died"
+            return f"KeepStep's process beside rank {rank} has died"
         self.agents.record_status(index, status)
         return message
 

@@ -17,7 +17,6 @@ from typing import Any
 
 from ray.exceptions import ActorDiedError, OutOfMemoryError, RayActorError, RayTaskError
 
-from keepstep.protocol.reasons import EventReason
 from workers.agent.address import NodeGone, find_node_address
 from workers.agent.leader import StaleLeader
 from workers.contract.agent_messages import AgentStatus
@@ -202,15 +201,9 @@ class AgentPool:
         """Try once to create the agent of a node that has none, and make it follow our term."""
         if self.closed:  # the agent has ended on request
             return
-        # An agent with a status has run before. Users get an event about its restart.
-        is_restart = self.observations[index].status is not None and index not in self.reserves
         try:
             self._agents[index] = await asyncio.to_thread(self._get_or_create_agent, index)
             status = await asyncio.wait_for(self._agents[index].follow.remote(self.term), FOLLOW_S)
-            if is_restart:
-                label = self._places[index].label
-                text = f"node {label} has a new agent; its launcher is warming up"
-                self._record_event(AgentEvent(EventReason.NOTICE, text))
             self.record_status(index, status)
         except NodeGone:
             await self._mark_node_lost(index)

@@ -177,7 +177,7 @@ class CheckpointCommitter:
         if isinstance(error, RayActorError | _AgentSilentError):
             what = "stopped responding" if isinstance(error, _AgentSilentError) else "died"
             return TaskFailed(
-                task, f"KeepStep's agent on a node {what} during the write", agent_died=True
+                task, f"KeepStep's process on a node {what} during the write", agent_died=True
             )
         url = self.spec.storage_url
         return TaskFailed(

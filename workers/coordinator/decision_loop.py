@@ -47,7 +47,9 @@ def begin_term(initial: Group, saved: SavedGroup | None, now: float) -> SavedGro
     group = (saved.group if saved else initial).with_log(next_seq=term * TERM_NUMBERS)
     if saved:
         now = max(now, saved.at)
-        group = group.with_event(now, EventReason.NOTICE, "a new coordinator took over")
+        group = group.with_event(
+            now, EventReason.NOTICE, "KeepStep's process that leads the job has restarted"
+        )
     return SavedGroup(term, group, now)
 
 

@@ -28,7 +28,7 @@ def build_launch_orders(
     if node_count == 1:
         return [order]
     if len(addresses) != node_count:
-        raise ValueError(f"only {len(addresses)} of {node_count} agents have reported their port")
+        raise ValueError(f"only {len(addresses)} of {node_count} nodes have reported their port")
     # A restore has a ``world_size`` only after a resize. Each node then keeps some of the old
     # ranks' state, so all must be reachable.
     is_resize = bool(order.restore.world_size)

@@ -41,7 +41,7 @@ def read_report(data: bytes) -> LauncherReport:
     except ProtocolVersionError as mismatch:
         return Ready(describe_version_mismatch(agent=VERSION, job=mismatch.theirs))
     except ValueError as error:
-        return Ready(f"its launcher sent an invalid message: {error}", bad_command=True)
+        return Ready(f"the job's Python sent an invalid message: {error}", bad_command=True)
 
 
 class LauncherLink:
@@ -98,7 +98,7 @@ class LauncherLink:
         Raises ConnectionError if the launcher is gone.
         """
         if self._socket is None:
-            raise ConnectionError("the launcher has exited")
+            raise ConnectionError("the job's Python has exited")
         message = encode_message(order)
         # The socket fills up if many large orders arrive while the launcher forks the first rank.
         # We queue copies of the descriptors, because the caller closes its own.

@@ -160,12 +160,10 @@ def _is_change_stalled(group: Group, now: float) -> bool:
     return bool(group.membership.lost) and not expects_node and not choose_active_nodes(group, now)
 
 
-def end_idle_group(group: Group, now: float) -> Stop:
+def end_idle_group(group: Group) -> Stop:
     """End a group that is not training, at the server's request."""
     assert group.end_request is not None
     save = group.end_request.save and group.may_hold_state
-    result = "; its newest state is being saved" if save else ", so it ends at once"
-    group = group.with_event(now, Reason.STOPPING, f"the job was not training{result}")
     return Stop(group, replace(ON_REQUEST, save=save))
 
 
@@ -173,12 +171,9 @@ def end_after_grace(group: Group, ranks: tuple[RankReport, ...], now: float) -> 
     """End a group at the server's request, once its ranks have had their grace period."""
     request = group.end_request
     assert request is not None
-    if len(ranks) == group.spec.world_size and all(rank.ended_at is not None for rank in ranks):
-        text = f"all ranks exited within the grace period of {request.grace_s:g} s"
-    else:
+    if len(ranks) < group.spec.world_size or any(rank.ended_at is None for rank in ranks):
         text = f"ranks still ran after the grace period of {request.grace_s:g} s; sent SIGKILL"
-        text += _describe_crashed_rank(ranks)
-    group = group.with_event(now, Reason.STOPPING, text)
+        group = group.with_event(now, Reason.STOPPING, text + _describe_crashed_rank(ranks))
     if request.save and group.may_hold_state:
         return Stop(group, ON_REQUEST)
     return Stop(_report_unsaved(group, ranks, now), replace(ON_REQUEST, save=False))

@@ -147,7 +147,7 @@ def _decide_once(group: Group, observation: GroupObservation, now: float) -> Tra
     # Only ranks that train get SIGTERM and a grace period before they end on request.
     has_ranks = isinstance(group.state, Training | Pausing | Terminating)
     if group.end_request and not group.ending and not has_ranks:
-        return end_idle_group(group, now)
+        return end_idle_group(group)
     match group.state:
         case Gathering():
             return _gather(group, observation, now)
@@ -268,8 +268,7 @@ def _interrupt_ranks(
     """Handle what cannot wait for the next step, or for a checkpoint that is being written."""
     request = group.end_request
     if request and any(rank.ended_at is None for rank in ranks):
-        text = f"sent SIGTERM to all ranks; SIGKILL follows after {request.grace_s:.0f} s"
-        group = group.with_event(now, Reason.STOPPING, text).enter(Terminating(now))
+        group = group.enter(Terminating(now))
         terminate = TerminateRanks(group.generation.number)  # even without a grace period
         return GroupDecision(group, (terminate,), "GraceRunning", now + request.grace_s)
     if must_save_now(group, observation, now):  # a node is about to shut down

@@ -151,7 +151,7 @@ class PreparationContext:
 
     def _store_log_until(self, done: threading.Event) -> None:
         """Store the log whenever it has changed, and a last time after ``done`` is set."""
-        title = f"--- attempt {self.spec.attempt}, node {self._node_label} ---\n".encode()
+        title = f"--- start {self.spec.attempt}, node {self._node_label} ---\n".encode()
         is_done = False
         while not is_done:
             is_done = done.wait(STORE_EVERY_S)

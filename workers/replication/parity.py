@@ -290,7 +290,7 @@ class ParityWriter:
         ]
         if not free_files:
             raise StateError(
-                f"the parity of step {step} does not fit, because that of steps "
+                f"the backup of step {step} does not fit, because that of steps "
                 f"{sorted(self._kept_steps)} must stay"
             )
         return min(free_files, key=lambda file: versions[file])

@@ -199,7 +199,7 @@ def _check_free_bytes(shm: Path, size: int) -> None:
     free = free_bytes(shm)
     if free < size * MARGIN:
         sizes = (
-            f"parity needs {size * MARGIN / 2**20:,.0f} MiB more for a rank, "
+            f"the backup of other nodes needs {size * MARGIN / 2**20:,.0f} MiB more for a rank, "
             f"but only {free / 2**20:,.0f} MiB are free"
         )
         raise OSError(

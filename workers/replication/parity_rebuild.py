@@ -140,7 +140,7 @@ def serve_parity(peer_server: PeerServer, shm: Path) -> None:
             description = read_description(file, head, stripe)
             if description is None:
                 raise StateError(
-                    f"the parity of rank {stripe.header.rank} at step {head.step} is damaged"
+                    f"the backup of rank {stripe.header.rank} at step {head.step} is damaged"
                 )
             channel.send(SnapshotFound(stripe.header))
             channel.send_bytes(description)
@@ -192,7 +192,7 @@ def _open_covering_file(
                 yield file, head, stripe
                 return
     raise StateError(
-        f"this node has no parity for the {address.part} part of rank {address.rank} at step "
+        f"this node has no backup of the {address.part} part of rank {address.rank} at step "
         f"{address.step}"
     )
 

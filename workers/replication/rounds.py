@@ -49,8 +49,8 @@ PAUSE_S = 0.1  # after a node did not answer
 RETRY_PARITY_S = 1.0
 
 UNPROTECTED = (
-    "Parity does not protect the newest steps, so losing a node may cost all steps since the "
-    "last checkpoint. The reason: {}"
+    "Other nodes have no backup of the newest steps, so losing a node may cost all steps since "
+    "the last checkpoint. The reason: {}"
 )
 
 

@@ -16,7 +16,7 @@ from functools import cache
 
 from pydantic import TypeAdapter, ValidationError
 
-from keepstep.protocol.sanitizing import sanitize
+from keepstep.protocol.sanitizing import quote_job_text, sanitize
 from keepstep.state.tree import StateError
 from workers.contract.messages import GroupReport, Outcome, RunEnded
 from workers.storage.folders import open_folder, read_small_file
@@ -85,7 +85,22 @@ def read_last_report(storage_url: str, job_id: str, attempt: int) -> GroupReport
     except (ValueError, RecursionError, StateError):
         return None
     is_of_this_attempt = (report.job_id, report.attempt) == (job_id, attempt)
-    return report if is_of_this_attempt and report.outcome is not None else None
+    return _quote_texts(report) if is_of_this_attempt and report.outcome is not None else None
+
+
+def _quote_texts(report: GroupReport) -> GroupReport:
+    events = tuple(replace(one, message=quote_job_text(one.message)) for one in report.events)
+    incidents = tuple(
+        replace(
+            one,
+            evidence=quote_job_text(one.evidence),
+            hint=quote_job_text(one.hint),
+            action_reason=quote_job_text(one.action_reason),
+        )
+        for one in report.incidents
+    )
+    message = quote_job_text(report.message)
+    return replace(report, message=message, events=events, incidents=incidents)
 
 
 def _with_number_keys(record: dict[str, object]) -> dict[int | str, object]:

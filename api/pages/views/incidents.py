@@ -32,7 +32,7 @@ ACTIONS = {
     FollowUp.RESTART_RANK: "Restart of one rank",
     FollowUp.REPLACE: "Node replacement",
     FollowUp.RESIZE: "Resize",
-    FollowUp.RELAUNCH: "New attempt",
+    FollowUp.RELAUNCH: "Back to the queue",
     FollowUp.STOP: "No restart",
 }
 SOURCES = {

@@ -13,7 +13,7 @@ FAULTS: dict[DrillFault, str] = {
     "hang": "Make the rank hang",
     "oom": "Let the rank run out of memory",
     "exit": "Let the rank exit",
-    "agent": "Kill the agent on the rank’s node",
+    "agent": "Kill KeepStep’s process on the rank’s node",
     "gpu": "Play a fatal GPU fault on the rank’s node, for all its jobs",
     "corrupt_checkpoint": "Damage the newest checkpoint for good",
 }

@@ -137,7 +137,7 @@ class DrillRequest(RequestBody):
             "hang: block the rank's main thread forever. "
             "oom: let the rank run out of memory in a small cgroup, "
             "or raise MemoryError if KeepStep cannot create one. exit: let the rank exit. "
-            "agent: kill the agent on the rank's node. "
+            "agent: kill KeepStep's process on the rank's node. "
             "gpu: play a fatal XID through the monitor of the rank's node, so that all jobs leave "
             "that node. It returns by itself. You also need the right to drain nodes. "
             "corrupt_checkpoint: change one byte of the newest complete checkpoint (ignores "

@@ -55,7 +55,7 @@ async def get_logs(
         Query(
             ge=0,
             lt=10**9,
-            description="Only this generation, 0 to 10^9 - 1. Default: all.",
+            description="Only the output after this many restarts, 0 to 10^9 - 1. Default: all.",
         ),
     ] = None,
     tail: Annotated[
@@ -141,7 +141,7 @@ def _require_rank_and_generation(job: Job, rank: int | None, generation: int | N
             404, "rank_not_found", f"job {job.id} has ranks 0 to {size - 1}, not {rank}"
         )
     if generation is not None and generation > job.generation:
-        detail = f"job {job.id} has no generation {generation} yet; the newest is {job.generation}"
+        detail = f"job {job.id} has no restart {generation} yet; the newest is {job.generation}"
         raise HttpError(404, "generation_not_found", detail)
 
 

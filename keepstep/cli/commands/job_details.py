@@ -31,7 +31,7 @@ def list_job_facts(
     facts = [
         ("job", f"{job['name']} ({job['id']})"),
         ("state", job["state"]),
-        ("reason", ": ".join(filter(None, (job["reason"], show.format_message(job))))),
+        ("reason", ": ".join(filter(None, (job["reason"], job["message"])))),
         *(("warning", text) for text in show.format_warnings(job["warnings"])),
         *_describe_progress(job, ranks),
         *_describe_times(job),

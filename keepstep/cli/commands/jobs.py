@@ -511,9 +511,7 @@ def get(
     ] = False,
     attempts: Annotated[
         bool,
-        typer.Option(
-            "--attempts", help="List its attempts instead: where each ran and how it ended."
-        ),
+        typer.Option("--attempts", help="List instead where it ran each time, and how that ended."),
     ] = False,
     as_json: AsJson = False,
     state_dir: StateDir = None,
@@ -669,7 +667,7 @@ def _print_request_result(
     if as_json:
         show.print_json(job)
     elif job["state"] == goal_state:
-        show.print_line(f"{job['id']} {job['state']}: {show.format_message(job)}")
+        show.print_line(f"{job['id']} {job['state']}: {job['message']}")
     else:
         show.print_line(f"{job['id']}: {summary} {job['state']}")
 
@@ -734,7 +732,7 @@ def _wait_and_exit(
     if as_json:
         show.print_json(ended_job)
     elif not quiet or ended_job["state"] != "SUCCEEDED" or ended_job["warnings"]:
-        show.print_line(f"{ended_job['id']} {ended_job['state']}: {show.format_message(ended_job)}")
+        show.print_line(f"{ended_job['id']} {ended_job['state']}: {ended_job['message']}")
         sys.stdout.flush()  # keeps the order if both streams go to one file
         show.print_closing_remarks(ended_job)
     raise typer.Exit(show.EXIT_CODES[ended_job["state"]])
@@ -745,7 +743,7 @@ def _remark_suspended(job: Job) -> None:
     if job["state"] != "SUSPENDED":
         return
     if job["reason"] != "Suspended":  # its message names the cause, such as a cost limit
-        show.print_remark(f"{job['id']}: {show.format_message(job)}; still waiting")
+        show.print_remark(f"{job['id']}: {job['message']}; still waiting")
     else:
         show.print_remark(
             f"{job['id']} is suspended; still waiting. "

@@ -2,8 +2,7 @@
 
 An attempt is one placement of a job on nodes, and a generation is one start of all its ranks. An
 incident is one failure and its recovery. Its verification says whether the resume was exact, and
-its warnings say that the resume may be wrong. ``mark_if_from_job`` labels text that the job may
-have written itself.
+its warnings say that the resume may be wrong.
 """
 
 from __future__ import annotations
@@ -22,7 +21,7 @@ from keepstep.cli.output.follow import follow_events, format_log_time, sort_even
 from keepstep.cli.output.follow import follow_logs as follow_log
 from keepstep.cli.output.terminal import LogPrinter
 from keepstep.common.formatting.units import format_duration
-from keepstep.protocol.reasons import mark_if_from_job
+from keepstep.protocol.sanitizing import quote_job_text
 
 if TYPE_CHECKING:
     from keepstep.schemas import Incident
@@ -42,7 +41,7 @@ def logs(
     rank: RankOption = None,
     generation: Annotated[
         int | None,
-        typer.Option(min=0, help="Show only this generation."),
+        typer.Option(min=0, help="Show only the output after this many restarts."),
     ] = None,
     tail: Annotated[
         int | None,
@@ -135,13 +134,12 @@ def events(
         show.print_json_items(items)
     else:
         show.print_table(
-            ["AT", "REASON", "GEN", "MESSAGE"],
+            ["AT", "REASON", "MESSAGE"],
             [
                 [
                     show.format_time(event["at"]),
                     event["reason"],
-                    event["generation"],
-                    mark_if_from_job(event["message"], event["source"]),
+                    event["message"],
                 ]
                 for event in sort_events(items)
             ],
@@ -187,14 +185,14 @@ def incidents(
         )
     else:
         print()
-        show.print_line(f"Newest: {mark_if_from_job(items[-1]['message'])}")
+        show.print_line(f"Newest: {items[-1]['message']}")
     if len(items) > FEW_INCIDENTS:
         _print_sums_by_cause(items)
     _print_incident_remarks(items)
     if stacks:
         for incident in items:
             for rank, text in incident["stacks"].items():
-                print(f"\ngeneration {incident['generation']}, rank {rank}:\n{text}")
+                print(f"\n{show.format_time(incident['at'])}, rank {rank}:\n{text}")
 
 
 def _print_incident_remarks(items: Sequence[Incident]) -> None:
@@ -203,14 +201,14 @@ def _print_incident_remarks(items: Sequence[Incident]) -> None:
     if verified and not verified[-1]["warnings"]:  # a warning says more
         newest = verified[-1]
         show.print_line(
-            f"Resume after generation {newest['generation']}: {newest['verification']}. "
-            f"{mark_if_from_job(newest['verification_detail'])}"
+            f"Newest resume: {newest['verification']}. "
+            f"{quote_job_text(newest['verification_detail'])}"
         )
     advised = [incident for incident in items if incident["advice"]]
     if advised:
         newest = advised[-1]
         show.print_line(
-            f"After the failure in generation {newest['generation']}: {newest['advice']}"
+            f"After the failure at {show.format_time(newest['at'])}: {newest['advice']}"
         )
     warnings = [warning for incident in items for warning in incident["warnings"]]
     for text in show.format_warnings(warnings):
@@ -233,7 +231,7 @@ def show_attempts(job: str, as_json: bool, state_dir: Path | None) -> None:
                     [node["name"] for node in attempt["nodes"]],
                     show.format_time(attempt["created_at"]),
                     show.format_time(attempt["ended_at"]),
-                    mark_if_from_job(attempt["message"]),
+                    attempt["message"],
                 ]
                 for attempt in items
             ],
@@ -256,7 +254,7 @@ def show_ranks(job: str, as_json: bool, state_dir: Path | None) -> None:
         "WORK S": "own_work_seconds",
         "PID": "pid",
         "NODE": "node_name",
-        "GEN": "generation",
+        "RESTARTS": "generation",
         "EXIT": "exit_code",
         "SIGNAL": "signal",
     }

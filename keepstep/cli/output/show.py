@@ -25,7 +25,8 @@ from keepstep.cli.output.layout import (
 )
 from keepstep.cli.output.terminal import RESET, escape_controls, raw_stream
 from keepstep.common.formatting.units import format_bytes, format_duration, format_quantity
-from keepstep.protocol.reasons import RECURRING, mark_if_from_job
+from keepstep.protocol.reasons import RECURRING
+from keepstep.protocol.sanitizing import quote_job_text
 
 if TYPE_CHECKING:
     from rich.console import Console
@@ -253,12 +254,12 @@ def print_upload_summary(summary: dict[str, Any]) -> None:
 
 
 def format_event(event: Mapping[str, Any]) -> str:
-    return f"{event['reason']}: {mark_if_from_job(event['message'], event['source'])}"
+    return f"{event['reason']}: {event['message']}"
 
 
 def format_evidence(incident: Mapping[str, Any]) -> str:
     """Return what shows a failure, short enough for a row."""
-    return mark_if_from_job(shorten(incident["evidence"], MAX_EVIDENCE, placeholder="…"))
+    return shorten(incident["evidence"], MAX_EVIDENCE, placeholder="…")
 
 
 def format_warnings(warnings: Sequence[Mapping[str, Any]]) -> list[str]:
@@ -277,11 +278,6 @@ def format_warnings(warnings: Sequence[Mapping[str, Any]]) -> list[str]:
     return [*texts.values()]
 
 
-def format_message(job: Mapping[str, Any]) -> str:
-    """Return the job's message, marked with its source unless KeepStep itself wrote it."""
-    return mark_if_from_job(job["message"], job["message_source"])
-
-
 def format_protection(job: Mapping[str, Any]) -> str:
     """Return the job's level of protection with its cost, or nothing until the level is known.
 
@@ -292,4 +288,4 @@ def format_protection(job: Mapping[str, Any]) -> str:
         # The events of a followed log have no ``rank_loss``.
         return f"{level}. {job['protection_cost']}" if job.get("rank_loss") else level
     explanation = ". ".join(filter(None, (job["protection_reason"], job["protection_remedy"])))
-    return f"{level}. {job['protection_cost']}. {mark_if_from_job(explanation)}"
+    return f"{level}. {job['protection_cost']}. {quote_job_text(explanation)}"

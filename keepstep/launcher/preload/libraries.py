@@ -167,7 +167,7 @@ def preload_libraries(
         )
         # ``load`` returns why forks cannot inherit the library, or None. After a failed trial in a
         # fork, this process is still clean. After a failure here, it is not.
-        if careful and (reason := call_in_fork(load, "it crashes or hangs in the launcher")):
+        if careful and (reason := call_in_fork(load, "it crashes or hangs when preloaded")):
             left_to_ranks[library] = reason
         elif reason := load():
             raise UnsafeImportError(f"{library} cannot be preloaded: {reason}")

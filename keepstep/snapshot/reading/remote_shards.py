@@ -147,7 +147,7 @@ def _read_frames(stream: BinaryIO, count: int) -> Iterator[memoryview]:
     for _ in range(count):
         head = stream.read(FRAME.size)
         if len(head) < FRAME.size:
-            raise StateError("the agent closed the connection")
+            raise StateError("the other node closed the connection")
         is_error, size, checksum = FRAME.unpack(head)
         if size > len(buffer):
             buffer = memoryview(bytearray(size))

@@ -113,7 +113,7 @@ def describe_shortage(shm: Path, size: int, local_ranks: int, wanted_slots: int)
         f"and {availability}",
         f"Enlarge shared memory ({shm.parent}) and the memory limit to hold "
         f"{wanted_slots * needed_mib:,.0f} MiB, or use larger nodes. "
-        f"Sharded state needs up to {needed_mib:,.0f} MiB more for parity",
+        f"Sharded state needs up to {needed_mib:,.0f} MiB more for backups",
     )
 
 

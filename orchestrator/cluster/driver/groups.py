@@ -306,7 +306,7 @@ class RayGroups:
             except ray.exceptions.RayTaskError as error:
                 raise ValueError(str(error.cause)) from None
             except ray.exceptions.RayError as error:
-                raise Unavailable(f"the job's coordinator did not respond: {error}") from error
+                raise Unavailable(f"the job did not respond: {error}") from error
 
         return call_with_timeout(ask, DRILL_S + 2.0)
 
@@ -370,7 +370,7 @@ class RayGroups:
             for site, pids in survivors.items()
         ]
         unfinished = [
-            f"node {site} did not end the group's processes within {SWEEP_S:g} s"
+            f"node {site} did not end the job's processes within {SWEEP_S:g} s"
             for site in late_sites
         ]
         waited_s = 0.0

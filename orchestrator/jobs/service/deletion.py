@@ -62,10 +62,7 @@ class DeletionService(ScopedService):
         require_verb_allowed(JobVerb.DELETE, job)
         newest = self._jobs.queries.attempt(job.id, job.attempt)
         if newest is not None and newest.state is not AttemptState.ENDED:
-            text = (
-                f"KeepStep is still cleaning up after attempt {newest.number} of job {job.id}; "
-                "try again in a moment"
-            )
+            text = f"KeepStep is still cleaning up after job {job.id}; try again in a moment"
             raise RefusedError("job_not_removed", text)
         # This refuses if other jobs need the data. Otherwise it marks the job, so that no new job
         # can rely on it, and an interrupted deletion is finished later.

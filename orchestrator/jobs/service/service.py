@@ -313,10 +313,7 @@ class JobService(ScopedService):
         """Return the incident with this key. Raises NotFoundError ``incident_not_found``."""
         found = self.queries.incident(job_id, attempt, generation, number)
         if found is None:
-            text = (
-                f"job {job_id} has no incident in attempt {attempt}, generation {generation}; "
-                "`keepstep incidents` lists them"
-            )
+            text = f"job {job_id} has no such incident; `keepstep incidents` lists them"
             raise NotFoundError("incident_not_found", text)
         return found
 

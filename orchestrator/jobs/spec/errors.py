@@ -5,6 +5,7 @@ PURE.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable
 from dataclasses import dataclass
 from difflib import get_close_matches
@@ -186,13 +187,26 @@ def _find_longer_names(name: str, section: type[BaseModel]) -> list[str]:
 def describe_field_error(item: Any, allowed: str | None) -> str:
     """Describe one item of pydantic's errors: what is wrong, the given value, and what is allowed.
 
-    ``allowed``: the description of the field, which states its limit.
+    ``allowed``: the description of the field, whose first sentence states its limit.
     """
     what = TEXT_BY_ERROR_TYPE.get(item["type"], item["msg"])
     # Never repeat a secret.
     show_value = item["type"] != "missing" and item["loc"][:1] != ("secrets",)
     given = f", got {_abbreviate_value(item['input'])}" if show_value else ""
+    if item["type"] in ("literal_error", "enum"):
+        return f"{what}{given}{_suggest_value(item)}"
+    if allowed and item["type"] != "string_pattern_mismatch":
+        allowed = allowed.split(". ")[0].removesuffix(".") + "."
     return f"{what}{given}" + (f". Allowed: {allowed}" if allowed else "")
+
+
+def _suggest_value(item: Any) -> str:
+    """Return the clause with the known value that is most like the given one, or else with all."""
+    expected = item["ctx"]["expected"]
+    given = item["input"][:MAX_COMPARED].lower() if isinstance(item["input"], str) else ""
+    known = {value.lower(): value for value in re.findall(r"'([^']*)'", expected)}
+    similar = get_close_matches(given, known, n=1, cutoff=0.75)
+    return f"; did you mean {known[similar[0]]!r}?" if similar else f". Allowed: {expected}"
 
 
 def _abbreviate_value(value: object) -> str:

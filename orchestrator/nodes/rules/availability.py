@@ -11,6 +11,7 @@ from functools import cache
 from itertools import islice
 
 from keepstep.common.formatting.units import format_names
+from keepstep.protocol.reasons import Reason
 from orchestrator.jobs.model.entities import ClusterView, Job
 from orchestrator.nodes.model.node import DesiredNodeState, Node, NodeState
 from orchestrator.nodes.model.records import NodeRecord
@@ -175,12 +176,20 @@ def name_closed_nodes(
         suitable = [node for node in closed if _is_suitable(node, requirements)]
         return _describe_closed_nodes(suitable, cluster)
 
+    @cache
+    def count_checked(requirements: NodeRequirements) -> int:
+        open_nodes = (node for node in closed if node.desired is DesiredNodeState.SCHEDULABLE)
+        return sum(_is_suitable(node, requirements) for node in open_nodes)
+
     explained = dict(answers)
     for request in requests:
         answer = answers.get(request.id)
         if isinstance(answer, WaitExplanation):
-            preface = describe_closed(request.requirements)
-            explained[request.id] = answer._replace(message=preface + answer.message)
+            message = describe_closed(request.requirements) + answer.message
+            lacks_room = answer.reason == Reason.WAITING_FOR_ROOM and answer.claim is None
+            if lacks_room and count_checked(request.requirements) >= request.min_nodes:
+                message = "waiting for the nodes' health check"
+            explained[request.id] = answer._replace(message=message)
     return explained
 
 
@@ -195,7 +204,7 @@ def _describe_closed_nodes(nodes: Sequence[Node], cluster: ClusterView) -> str:
         elif node.id in cluster.nodes_without_storage:
             state = NOT_SHARED
         elif node.desired is not DesiredNodeState.SCHEDULABLE:
-            state = "cordoned, see `keepstep node list`"
+            state = "cordoned"
         else:
             state = "in a health check"
         names_by_state.setdefault(state, {})[node.name] = None

@@ -205,7 +205,7 @@ def audit_preemptions(update: JobUpdate) -> list[AuditRecord]:
             detail = (
                 event.message
                 if event.source == CONTROL
-                else f"attempt {event.attempt} has left its nodes, and the job waits again"
+                else "the job has left its nodes, and waits again"
             )
             entries.append(
                 AuditRecord(

@@ -53,13 +53,13 @@ def explain_schedule(
         if claim := schedule.claims.get(request.id):
             wanted = describe_requirements(request.requirements, len(claim.nodes))
             quota = _describe_quota(schedule, request.shape, in_quota)
-            text = f"{wanted}; {describe_victims(claim, jobs)}{quota}; {position}"
+            text = f"{wanted}; {describe_victims(claim, jobs)}{quota}{position}"
             # The saved claim is the record of a preemption, so save it only if it has victims.
             saved = claim if claim.evictions else None
             answers[request.id] = WaitExplanation(Reason.WAITING_FOR_ROOM, text, saved)
             continue
         reason, text, _ = explain_shape(request.shape, obstacle, in_quota)
-        text = f"{text}; {position}"
+        text += position
         if obstacle is Obstacle.QUOTA and reason is Reason.WAITING_FOR_QUOTA:
             text += _advise_borrowing(jobs[request.id])
         answers[request.id] = WaitExplanation(reason, text)
@@ -83,17 +83,17 @@ def describe_victims(claim: CapacityClaim, jobs: Mapping[str, Job]) -> str:
 
 
 def _describe_positions(queue: Sequence[str]) -> list[str]:
-    """Describe the position of each job id in the queue.
+    """Return the clause on each job's position in the queue. The first needs none.
 
     Far back it has one significant digit, or each start would change every job's message.
     """
-    positions = []
-    for ahead in range(min(len(queue), EXACT_POSITIONS)):
-        behind = f"behind {format_list(queue[:ahead], MAX_NAMED_JOBS)}; " if ahead else ""
-        positions.append(f"{behind}position {ahead + 1} in the queue")
+    positions = [""]
+    for ahead in range(1, min(len(queue), EXACT_POSITIONS)):
+        behind = format_list(queue[:ahead], MAX_NAMED_JOBS)
+        positions.append(f"; position {ahead + 1} in the queue, behind {behind}")
     while (ahead := len(positions)) < len(queue):
         step = 10 ** (len(str(ahead)) - 1)
-        positions += [f"at least {ahead:,} jobs are ahead of it in the queue"] * step
+        positions += [f"; at least {ahead:,} jobs are ahead of it in the queue"] * step
     return positions[: len(queue)]
 
 

@@ -49,8 +49,7 @@ MESSAGES = {
     ),
     Obstacle.CAPACITY: WaitMessage(
         Reason.WAITING_FOR_ROOM,
-        "no {nodes.noun} has enough free; the {nodes.noun} with the most room has "
-        "{nodes.most_free} free",
+        "the emptiest {nodes.noun} has only {nodes.most_free} free",
     ),
     Obstacle.TOO_FEW_FREE: WaitMessage(
         Reason.WAITING_FOR_ROOM, "{nodes.free_in_domain:has/have} enough free{nodes.domain}"

@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Sequence
 from typing import NamedTuple
 
 from keepstep.common.formatting.units import format_duration
 from keepstep.protocol.reasons import CONTROL, WARNINGS, Reason, WarningScope
-from keepstep.protocol.sanitizing import cut_text
+from keepstep.protocol.sanitizing import cut_text, quote_job_text
 from orchestrator.jobs.model.entities import Job, JobEvent
 from orchestrator.jobs.model.states import JobState
 from orchestrator.jobs.model.stops import StopCause
@@ -43,8 +42,7 @@ def quote(text: str, source: str = "job") -> str:
     """Return a short form of ``text``. If a job has written any of it, it is in quotes."""
     if source == CONTROL:
         return text.rstrip(".")
-    # As JSON, the text cannot end its quote or its line.
-    return json.dumps(cut_text(text, MAX_QUOTE_CHARS), ensure_ascii=False)
+    return quote_job_text(" ".join(cut_text(text, MAX_QUOTE_CHARS).split()))
 
 
 def find_job_need(job: Job, warnings: Sequence[JobEvent], now: float) -> JobNeed | None:

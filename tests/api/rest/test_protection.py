@@ -39,4 +39,4 @@ def test_a_followed_log_does_not_warn_a_job_with_snapshots(server: Running) -> N
 def test_it_stays_after_the_end(server: Running) -> None:
     job = trained(server, ranks=1, state=JobState.SUCCEEDED, ended_at=server.control.clock.now(), protection=UNSAVED).id
     for text in (keepstep("get", job).stdout, keepstep("logs", "-f", job).stderr, page_text(server, job)):
-        assert not missing(text, "none. After a failure, the training starts over", "[job] The <trainer> saves nothing. Let it save")
+        assert not missing(text, "none. After a failure, the training starts over", "The <trainer> saves nothing. Let it save")

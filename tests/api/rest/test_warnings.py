@@ -66,7 +66,7 @@ def test_every_view_of_an_incident_shows_its_verification(server: Running) -> No
         connection.execute(update(INCIDENTS).filter_by(job_id=job.id, generation=1).values(verdict))
     verified, waiting = Client().incidents(job.id)
     assert (verified.items() >= verdict.items(), waiting["verification"]) == (True, None)
-    assert "generation 1: close. [job] Step 9 of <net>" in keepstep("incidents", job.id).stdout
+    assert 'resume: close. "Step 9 of <net>' in keepstep("incidents", job.id).stdout
     assert not missing(page_text(server, f"{job.id}/incidents/1/1"), "close", "Step 9 of <net>")
     assert page_text(server, f"{job.id}/incidents").count("Verification:") == 1
 

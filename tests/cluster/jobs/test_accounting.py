@@ -27,7 +27,7 @@ def test_five_kills_a_suspension_and_a_move(server: Server) -> None:
     assert between(job.get()["created_at"], end_at) > 0.1 * 10**5  # each step sleeps for 0.1 s
 
     kill(*job.actors("Coordinator"))
-    wait_event(job, "Notice", "a new coordinator")
+    wait_event(job, "Notice", "leads the job")
     server.post(f"/jobs/{job.id}/suspend")
     job.wait_state("SUSPENDED")
     server.post(f"/jobs/{job.id}/resume")

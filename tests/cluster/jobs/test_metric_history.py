@@ -31,7 +31,7 @@ def test_one_curve_through_kills_of_rank_agent_coordinator_server_and_node(serve
     kill(*job.actors("Agent"))
     job.recovered(2)
     kill(*job.actors("Coordinator"))
-    wait_event(job, "Notice", "a new coordinator")
+    wait_event(job, "Notice", "leads the job")
 
     step = job.get()["best_step"] + 100
     server.kill()

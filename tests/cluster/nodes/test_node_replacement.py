@@ -37,13 +37,13 @@ def test_a_free_node_takes_over_also_under_a_new_coordinator(server: Server) -> 
     wait_for("the lost node is released", lambda: [node["index"] for node in job.items("attempts")[0]["nodes"]] == [1, 2])
 
     kill(*job.actors("Coordinator"))
-    wait_event(job, "Notice", "a new coordinator")
+    wait_event(job, "Notice", "leads the job")
     lost = node_of(job, 2)["id"]
     kill_everything(job, 2)
     assert_replaced(job, 2, lost)
 
     kill(*job.actors("Coordinator"))  # none of the nodes with which it was created is left
-    wait_event(job, "Notice", "a new coordinator", 2)
+    wait_event(job, "Notice", "leads the job", 2)
     assert_undisturbed(job)
     points, last = curve(job), job.get()["step"]
     assert points == sorted(set(points))

@@ -33,14 +33,14 @@ def test_training_outlives_rank_agent_coordinator_all_of_these_and_server(server
     assert job.recovered(2)["cause"] == "node_lost"
 
     kill(job.actors("Coordinator")[0])
-    wait_for("the coordinator's return", lambda: job.messages("Notice", "a new coordinator"))
+    wait_for("the coordinator's return", lambda: job.messages("Notice", "leads the job"))
     assert job.get()["generation"] == 2, "the coordinator's death must not touch the ranks"
 
     for pid in (*job.actors("Coordinator"), *job.actors("Agent")):
         kill(pid)
     incident = job.recovered(3)
     assert (incident["cause"], incident["restored_from"]) == ("node_lost", "memory")
-    assert len(job.messages("Notice", "a new coordinator")) == 2
+    assert len(job.messages("Notice", "leads the job")) == 2
 
     server.kill()
     server.up()

@@ -237,7 +237,7 @@ def test_a_run_that_ended_unseen_before_the_head_was_lost_is_not_restarted(own_s
     own_server.up()
     ended = job.wait()
     assert (ended["state"], ended["reason"], ended["attempt"]) == ("SUCCEEDED", "Completed", 2)
-    assert "attempt 1 had already ended" in ended["message"]
+    assert "had already ended" in ended["message"]
     assert datetime.fromisoformat(ended["ended_at"]).timestamp() < lost_at
     assert job.log(0) == said, "no rank was started again"
     first = own_server.get(f"/jobs/{job.id}/ledger")["attempts"][0]

@@ -71,7 +71,7 @@ def test_why_one_waits() -> None:
     jobs = [want("a", cpus=2, created_at=1.0), want("b", nodes=2, cpus=2, memory_gb=2)]
     answers = answers_on(jobs, [free_node("n1", 2), free_node("n2", 2)])
     assert answers["b"] == WaitExplanation(
-        "WaitingForRoom", "needs 2 nodes, each with 2 CPUs and 2 GiB of memory; only 1 node has enough free; position 1 in the queue"
+        "WaitingForRoom", "needs 2 nodes, each with 2 CPUs and 2 GiB of memory; only 1 node has enough free"
     )
     answers = answers_on([want("a", cpus=9)], TWO)
     assert "; no node is large enough, even when idle; the largest has 4 CPUs and 8 GiB of memory; position 1" in answers["a"].message
@@ -179,7 +179,7 @@ def test_many_jobs_on_many_nodes_are_placed_as_one_by_one_would_be() -> None:
 def test_far_back_in_the_queue_a_start_changes_few_messages() -> None:
     jobs = [want(f"j{number:03}", cpus=9, created_at=float(number)) for number in range(250)]
     before, after = answers_on(jobs, TWO), answers_on(jobs[1:], TWO)
-    assert before["j099"].message.endswith("position 100 in the queue")
+    assert "position 100 in the queue" in before["j099"].message
     assert before["j249"].message.endswith("at least 200 jobs are ahead of it in the queue")
     assert [job.id for job in jobs[101:] if before[job.id] != after[job.id]] == ["j200"]
 

@@ -124,6 +124,7 @@ def test_a_dead_gpu_without_a_free_node_gives_three_events(run: Run) -> None:
     trains_again(run)
     events = events_since(run, failed_at)
     assert [event.reason for event in events] == ["Failure", "WaitingForNodes", "Recovered"]
+    assert sum(len(event.message.split()) for event in events) <= 60
 
 
 def test_a_kill_gives_two_events(run: Run) -> None:

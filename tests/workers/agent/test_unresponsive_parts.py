@@ -80,7 +80,7 @@ def test_a_launcher_that_keeps_exiting_is_given_up_even_if_its_output_was_delete
                 await one.until(lambda: not one.launcher.is_alive)
             return one.launcher.problem
 
-    assert asyncio.run(run()) == "its launcher exited 3 times before it was ready, at last with -9: no output"
+    assert asyncio.run(run()) == "the job's Python exited 3 times before it was ready, at last with -9: no output"
 
 
 @pytest.mark.slow

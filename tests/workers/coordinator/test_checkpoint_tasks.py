@@ -96,7 +96,7 @@ def test_an_agent_that_freezes_is_not_mistaken_for_storage_that_hangs(tmp_path: 
 
     site.answers = dict.fromkeys((WriteShare, AbandonShare), freezes)
     assert asyncio.run(site.run(SAVE)) == (
-        TaskFailed(SAVE, "KeepStep's agent on a node stopped responding during the write", agent_died=True),
+        TaskFailed(SAVE, "KeepStep's process on a node stopped responding during the write", agent_died=True),
     )
 
 

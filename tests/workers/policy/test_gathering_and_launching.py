@@ -137,7 +137,7 @@ def test_outcome_of_a_group_that_cannot_be_placed() -> None:
     decision = decide_group(group(Gathering(NOW - PLACING_S - 1), generation=-1), look(status(0), SILENT), NOW)
     assert (decision.group.ending.outcome, decision.group.ending.message) == (
         Outcome.LOST,
-        f"KeepStep's agents on these nodes did not respond within {PLACING_S:.0f} s: n1",
+        f"these nodes did not respond within {PLACING_S:.0f} s: n1",
     )
 
 

@@ -95,7 +95,7 @@ def test_stopping(seen: GroupObservation, since: float, state: type[State], acti
 def test_a_lost_node_turns_the_incident_into_a_relaunch() -> None:
     after = decide_group(group(Stopping(LATE), recovery=recovery()), look(status(0), GONE), NOW).group
     assert (after.ending.outcome, after.history.incidents[-1].action) == (Outcome.LOST, "relaunch")
-    assert "agent on node n1" in after.ending.message
+    assert "process on node n1" in after.ending.message
 
 
 def test_when_all_had_stopped_is_kept_for_the_incident() -> None:

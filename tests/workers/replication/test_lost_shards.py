@@ -203,7 +203,7 @@ def test_four_nodes_survive_one_loss_after_the_other_but_not_two_at_once(tmp_pat
         await job.train()
 
         assert await job.lose(0, 3) == (Source.NONE, 0)
-        assert "Two nodes of one parity group were lost" in job.events(EventReason.STATE_UNUSABLE)
+        assert "Two nodes that back each other up were lost" in job.events(EventReason.STATE_UNUSABLE)
 
     run(tmp_path, monkeypatch, FULLY_SHARD, 4, story, network_s=3600.0)  # no link breaks, as in the built-in cluster
 

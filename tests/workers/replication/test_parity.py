@@ -172,7 +172,7 @@ def test_half_overwritten_parity_is_neither_served_nor_built_upon(make: Make, mo
     overwrite_half(nodes, monkeypatch)
     assert list_held_parity(nodes.shm[0]) == ()
     for step in (1, 2):
-        with pytest.raises(StateError, match="has no parity"):
+        with pytest.raises(StateError, match="has no backup"):
             nodes.read(nodes.source(1), 1, step)
     nodes.parity[0].protect(1, in_place=True)  # as after a restart from that step
     assert nodes.accepted(1, 1) == nodes.original(1, 1)
@@ -302,7 +302,7 @@ def test_parity_takes_no_memory_that_is_not_free(make: Make, monkeypatch: pytest
     nodes = make(EVEN)
     nodes.snapshot(1)
     monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=2**20))
-    with pytest.raises(OSError, match=r"parity needs 2 MiB more for a rank, but only 1 MiB are free\. Enlarge shared memory"):
+    with pytest.raises(OSError, match=r"needs 2 MiB more for a rank, but only 1 MiB are free\. Enlarge shared memory"):
         nodes.parity[0].protect(1)
     assert sum(path.stat().st_size for path in nodes.shm[0].glob("parity*")) < HEAD
 

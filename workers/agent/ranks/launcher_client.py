@@ -189,7 +189,7 @@ class LauncherClient:
             case messages.Exited(rank, pid, at, code) if self._listener:
                 self._listener.on_exited(rank, pid, at, code)
             case messages.Crashed():
-                self._give_up_with_error("its launcher crashed", self._take_error())
+                self._give_up_with_error("the job's Python crashed", self._take_error())
             case messages.StoreOpened(generation, 0):  # port 0 means that it could not start
                 self.stores.mark_ended(generation)
                 self._count_failed_store()
@@ -261,7 +261,7 @@ class LauncherClient:
             with contextlib.suppress(OSError):  # a cleaner of /dev/shm may have deleted the file
                 output = read_job_text(self._context.shm_files.launcher_output())
             last_output = output.strip()[-OUTPUT_CHARACTERS:] or "no output"
-            exits = f"its launcher exited {self._early_exits} times before it was ready"
+            exits = f"the job's Python exited {self._early_exits} times before it was ready"
             self.problem = f"{exits}, at last with {code}: {last_output}"
 
     def _count_failed_store(self) -> None:

@@ -22,7 +22,7 @@ from keepstep.launcher.drills import inject_fault, remove_cgroup
 from keepstep.protocol.notes import read_notes
 from keepstep.protocol.reasons import EventReason
 from keepstep.protocol.report import StepTimes
-from keepstep.protocol.sanitizing import cut_text
+from keepstep.protocol.sanitizing import cut_text, quote_job_text
 from keepstep.system.accelerators.vendors import NUMBERING, NVIDIA, detect_vendor, identify_gpus
 from keepstep.system.process_tree import send_signal
 from workers.agent.node_context import NodeContext
@@ -266,7 +266,7 @@ class RankProcesses:
         """
         if not self._uses_own_store or self.generation in self._launcher.stores:
             return
-        text = f"the rendezvous store of generation {self.generation} exited; its ranks restart"
+        text = "the store where the ranks meet has exited, so they restart"
         for number, pid in self.pids().items():
             report = self._ranks[number].report
             if report.first_step_at is None and not report.signaled_by_us:
@@ -439,7 +439,9 @@ class RankProcesses:
         self._reported_notes |= new_notes.keys()
         for number, reason, text in new_notes.values():
             masked = self._context.mask.text(text)
-            self._context.notes.add(number, reason, cut_text(masked, NOTE_CHARACTERS))
+            self._context.notes.add(
+                number, reason, quote_job_text(cut_text(masked, NOTE_CHARACTERS))
+            )
         for number, rank in self._ranks.items():
             if rank.problem:
                 text = f"values of rank {number} were left out, because {rank.problem}. "

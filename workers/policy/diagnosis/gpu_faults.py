@@ -11,6 +11,7 @@ from __future__ import annotations
 import re
 import signal
 
+from keepstep.protocol.sanitizing import quote_job_text
 from keepstep.system.accelerators.error_texts import GpuFault
 from keepstep.system.accelerators.faults import GpuFaultMatch, find_fault
 from workers.contract.messages import FailureClass, RankReport
@@ -79,9 +80,10 @@ def describe_gpu_fault(rank: RankReport, match: GpuFaultMatch) -> str:
         # The error was printed or chained, and is not the exception that ended the script.
         message = _WATCHDOG.sub("", match.line)[:MESSAGE_CHARS]
         place = f" ({error.place})" if error else ""
-        return f"rank {rank.rank} failed with {message}{place}{addition}"
+        return f"rank {rank.rank} failed with {quote_job_text(message)}{place}{addition}"
     message = match.line.removeprefix(f"{error.type}: ")[:MESSAGE_CHARS]
-    return f"rank {rank.rank} raised {error.type}: {message} ({error.place}){addition}"
+    quoted = quote_job_text(f"{error.type}: {message}")
+    return f"rank {rank.rank} raised {quoted} ({error.place}){addition}"
 
 
 def extract_excerpt(rank: RankReport, match: GpuFaultMatch) -> str:

@@ -18,6 +18,7 @@ from keepstep.protocol.protection import (
     ProtectionReport,
 )
 from keepstep.protocol.reasons import EventReason
+from keepstep.protocol.sanitizing import quote_job_text
 from workers.contract.messages import FailureClass, RankReport
 from workers.policy.diagnosis.verdict import FailureVerdict
 from workers.policy.model.causes import FailureCause
@@ -153,7 +154,7 @@ def judge_protection(
     is_evident = any(_lacks_snapshots(rank) for rank in ranks)
     if not is_evident and not _has_run_or_succeeded(group, start_s, now):
         return None
-    evidence = report.describe_refusal(demanded)
+    evidence = quote_job_text(report.describe_refusal(demanded))
     if not is_evident and any(rank.ended_at is None for rank in ranks):
         evidence += f". If the script was still loading, raise timeouts.start_s = {start_s:g} s"
     return FailureVerdict(

@@ -170,7 +170,9 @@ def judge_failure(ranks: Sequence[RankReport]) -> FailureVerdict | None:
         early = min(left_early, key=lambda rank: rank.ended_at or 0.0)
         return _judge_early_exit(early, first)
     if first.launcher_lost:
-        evidence = f"the launcher on node {first.place.label} exited, which ended its ranks"
+        evidence = (
+            f"the ranks on node {first.place.label} ended, because their parent process exited"
+        )
         signature = f"launcher_lost {first.node_index}"
         return FailureVerdict(
             FailureClass.INFRASTRUCTURE,

@@ -14,6 +14,7 @@ from dataclasses import replace
 
 from keepstep.protocol.reasons import EventReason
 from keepstep.protocol.report import Source
+from keepstep.protocol.sanitizing import quote_job_text
 from keepstep.protocol.verification import SketchHeader, Verification
 from workers.contract.agent_messages import MergedVerdict, RestoreOrder
 from workers.contract.messages import Incident, RankReport, ResumeResult
@@ -202,7 +203,10 @@ def _record_verdict(group: Group, now: float, verification: Verification, detail
     is_trainer = group.protection.is_unasked or group.spec.framework in _TRAINERS
     remedy = TRAINER_REMEDY if is_trainer else LOOP_REMEDY
     return group.with_event(
-        now, EventReason.RESUME_DIFFERS, f"{detail}. {remedy}", generation=resume.generation
+        now,
+        EventReason.RESUME_DIFFERS,
+        f"{quote_job_text(detail)}. {remedy}",
+        generation=resume.generation,
     )
 
 

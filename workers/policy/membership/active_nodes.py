@@ -18,6 +18,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 
 from keepstep.protocol.reasons import EventReason
+from keepstep.protocol.sanitizing import quote_job_text
 from workers.contract.assignment import Assignment
 from workers.contract.messages import NodePlace, NodeReport
 from workers.policy.membership.lost_nodes import find_lost_nodes
@@ -216,7 +217,7 @@ def _find_spare_problem(
         # The spare has found that the job's input data has changed.
         if agent.status.input_changed and group.membership.lost:
             return None  # no node would do better, so the job ends instead
-        return agent.status.problem
+        return quote_job_text(agent.status.problem)
     if spare.warming_since is not None and now - spare.warming_since > group.spec.ready_s:
         text = f"it was not ready within timeouts.start_s = {start_s:g} s"
         return f"{text} and timeouts.prepare_s" if group.spec.prepares else text
@@ -230,7 +231,7 @@ def _explain_gone(agent: AgentObservation, now: float) -> str | None:
     if agent.node_lost:
         return "it left the cluster"
     silent = agent.missing_since is not None and now - agent.missing_since > AGENT_RETURN_S
-    return f"its agent did not respond for {AGENT_RETURN_S:.0f} s" if silent else None
+    return f"it did not respond for {AGENT_RETURN_S:.0f} s" if silent else None
 
 
 def _is_ready(agent: AgentObservation) -> bool:

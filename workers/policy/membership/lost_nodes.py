@@ -87,7 +87,7 @@ def find_lost_nodes(group: Group, observation: GroupObservation, now: float) -> 
         # If only the agent's process has died, a new agent replaces it, and the node is not lost.
         elif broken_links and not agent.died and not _is_responsive(agent, observation, now):
             evidence = (
-                f"node {_node_label(group, agent)} is cut off from its coordinator and from node "
+                f"node {_node_label(group, agent)} is cut off from the head and from node "
                 f"{_node_label(group, broken_links[0].witness)}"
             )
             losses[agent.index] = NodeLoss(

@@ -37,7 +37,7 @@ class Need(StrEnum):
     """What a gathering group waits for, in words for users."""
 
     NODES = "replacing a node"
-    AGENTS = "starting an agent on each node"
+    AGENTS = "starting its own process on each node"
     STORAGE = "waiting for storage"
     PROCESSES = "waiting for killed processes to end"
     FILES = "copying the script's files"

@@ -459,7 +459,7 @@ def _blame_script(group: Group, verdict: FailureVerdict) -> RestartRefusal | Non
         return RestartRefusal(
             Reason.BUDGET_SPENT,
             f"the same failure occurred {same_count} times in a row without a new step, "
-            "also in a new attempt",
+            "also after a fresh start",
         )
     # Crashes that differ in rank or place have their own, larger limit. The failure that exceeds
     # ``max_infrastructure`` ends only the attempt, so the + 1 leaves a try for the next attempt.

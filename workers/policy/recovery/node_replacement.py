@@ -14,6 +14,7 @@ from dataclasses import replace
 
 from keepstep.common.formatting.units import format_quantity, join_sentences
 from keepstep.protocol.reasons import EventReason, Reason
+from keepstep.protocol.sanitizing import quote_job_text
 from workers.contract.messages import FailureClass, FollowUp, NodePlace
 from workers.policy.checkpoints.final_checkpoint import find_unsaved_step, is_worth_saving
 from workers.policy.diagnosis.incidents import amend_incident
@@ -188,7 +189,7 @@ def _judge_changed_input(
     ]
     if not changed or not changed[0].problem:
         return None
-    evidence = f"the replacement node cannot prepare the job: {changed[0].problem}"
+    evidence = f"the replacement node cannot prepare the job: {quote_job_text(changed[0].problem)}"
     return FailureVerdict(
         FailureClass.USER,
         FailureCause.CANNOT_PREPARE,

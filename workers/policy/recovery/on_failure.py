@@ -13,6 +13,7 @@ from collections.abc import Iterable
 from dataclasses import replace
 
 from keepstep.protocol.reasons import EventReason, Reason
+from keepstep.protocol.sanitizing import quote_job_text
 from workers.contract.messages import FailureClass, FollowUp, Outcome
 from workers.policy.diagnosis.gpu_faults import EXCERPT_CHARS
 from workers.policy.diagnosis.incidents import (
@@ -96,7 +97,9 @@ def judge_start_problem(
     else:
         cause = FailureCause.CANNOT_START
         what = "start the command"
-    evidence = f"node {group.place(index).label} cannot {what}: {status.problem}"
+    evidence = (
+        f"node {group.place(index).label} cannot {what}: {quote_job_text(status.problem or '')}"
+    )
     return FailureVerdict(
         kind,
         cause,
@@ -206,7 +209,7 @@ def _judge_lost_agent(group: Group, agent: AgentObservation, now: float) -> Fail
     node = group.place(agent.index).node_id
     at = min(agent.missing_since or now, now)
     detail = _describe_activity(group) or ", and its ranks with it"
-    evidence = f"the agent on node {group.place(agent.index).label} was lost{detail}"
+    evidence = f"KeepStep's process on node {group.place(agent.index).label} ended{detail}"
     if agent.killed_for_memory:
         evidence += (
             ". Ray killed it because the node was low on memory. "

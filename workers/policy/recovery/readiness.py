@@ -75,8 +75,8 @@ def _give_up_on_agent(group: Group, observation: GroupObservation, now: float) -
     for agent in list_gone_agents(group, observation, now):
         if agent.index not in group.membership.lost:  # a lost node is replaced instead
             text = (
-                f"the agent on node {group.place(agent.index).label} was lost and could not be "
-                f"replaced within {AGENT_RETURN_S:.0f} s"
+                f"KeepStep's process on node {group.place(agent.index).label} ended, and did not "
+                f"return within {AGENT_RETURN_S:.0f} s"
             )
             return lose_attempt(group, Reason.NODE_LOST, text)
     return None
@@ -108,7 +108,7 @@ def await_agents(group: Group, observation: GroupObservation, now: float) -> Tra
     if measure_wait_s(group, Need.AGENTS, now) <= PLACING_S:
         return wait_for(group, observation, Need.AGENTS, now)
     names = format_node_names(group, silent)
-    text = f"KeepStep's agents on these nodes did not respond within {PLACING_S:.0f} s: {names}"
+    text = f"these nodes did not respond within {PLACING_S:.0f} s: {names}"
     return lose_attempt(group, Reason.CANNOT_START, text)
 
 

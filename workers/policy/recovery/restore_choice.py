@@ -14,6 +14,7 @@ from dataclasses import dataclass, replace
 from keepstep.common.formatting.units import format_quantity, join_sentences
 from keepstep.protocol.reasons import EventReason, Reason
 from keepstep.protocol.report import Source
+from keepstep.protocol.sanitizing import quote_job_text
 from workers.contract.agent_messages import CatalogEntry, RestoreOrder, RestoreRejection
 from workers.contract.messages import Outcome
 from workers.policy.diagnosis.incidents import count_lost_steps, describe_doubt, describe_resume
@@ -98,7 +99,7 @@ def _locate_state(group: Group, observation: GroupObservation, now: float) -> Re
     ended = observation.run_ended
     if ended is not None:
         text = (
-            f"attempt {ended.attempt} had already ended when its cluster was lost: {ended.message}"
+            f"the job had already ended when its cluster was lost: {quote_job_text(ended.message)}"
         )
         return Stop(group, Ending(ended.outcome, ended.reason, text, save=False, ended_at=ended.at))
     if observation.catalog is None:

@@ -251,12 +251,9 @@ def report_lost_state(
     instead = "its start"
     if restore.source is Source.STORAGE:
         instead = f"the checkpoint of step {restore.step}"
-    why = "That state was lost or damaged together with its parity, or it was not protected yet"
+    why = "That state was lost or damaged together with its backup, or it was not protected yet"
     if any(have_common_parity(parts.parity, set(ranks)) for parts in locations.values()):
-        why = (
-            "Two nodes of one parity group were lost or damaged at once, "
-            "and parity makes up for only one"
-        )
+        why = "Two nodes that back each other up were lost or damaged at once"
     text = (
         f"no node has the state of {_name_ranks(ranks)} at step {step}, "
         f"so the job goes back to {instead}. {why}"

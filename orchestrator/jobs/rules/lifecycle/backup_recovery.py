@@ -14,7 +14,7 @@ from orchestrator.jobs.rules.lifecycle.decision import JobDecision
 from orchestrator.jobs.rules.lifecycle.verification import give_up_verdicts
 from workers.contract.messages import Outcome
 
-FORGOTTEN = "the database was restored from a backup that is older than the end of this attempt"
+FORGOTTEN = "the database was restored from a backup that is older than the job's last run"
 
 
 def catch_up_job(

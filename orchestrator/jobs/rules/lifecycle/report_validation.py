@@ -145,7 +145,7 @@ class _ReportValidator:
         except ValueError as error:
             return refuse_report(view, str(error))
         if (report.job_id, report.attempt) != (self._job.id, self._attempt.number):
-            return refuse_report(view, "it names another job or attempt")
+            return refuse_report(view, "it names another job or an earlier run")
         if report.outcome is not None and not _is_allowed_reason(report.reason, report.outcome):
             self._problems.append("its outcome has a reason that only the server may give")
             report = replace(report, reason=Reason.USER_ERROR)  # the group has ended in any case
@@ -179,7 +179,7 @@ class _ReportValidator:
             self._problems.append("its first restore has impossible steps")
             report = replace(report, first_restore=None)
         ranks = self._keep_valid(
-            report.ranks, self._is_own_rank, "a rank or its node is not part of the attempt"
+            report.ranks, self._is_own_rank, "a rank or its node is not part of the job"
         )
         return replace(
             report,
@@ -188,7 +188,7 @@ class _ReportValidator:
             incidents=self._keep_valid(
                 report.incidents,
                 self._is_valid_incident,
-                "an incident is too large, or not one of this attempt",
+                "an incident is too large, or not one of this run",
             ),
             checkpoints=self._keep_valid(
                 report.checkpoints,

@@ -6,8 +6,7 @@ best step.
 
 A generation is one start of all ranks. An incident is one failure and its recovery, and stays in
 ``job.open_incidents`` until the job trains again. ``report.first_restore`` is the state with which
-this attempt took over from earlier ones. Each new coordinator of an attempt has a higher term, and
-numbers its reports and events from term * ``TERM_NUMBERS``.
+this attempt took over from earlier ones.
 """
 
 from __future__ import annotations
@@ -25,7 +24,6 @@ from orchestrator.jobs.rules.lifecycle.overdue_saves import watch_saving
 from orchestrator.jobs.rules.lifecycle.preemptibility import update_scheduling_status
 from orchestrator.jobs.rules.lifecycle.verification import pause_if_differs, record_incidents
 from workers.contract.messages import (
-    TERM_NUMBERS,
     Failure,
     FollowUp,
     GroupEvent,
@@ -56,8 +54,7 @@ def record_report_problem(decision: JobDecision, problem: str) -> None:
     if problem not in intake.problems and len(intake.problems) < MAX_PROBLEMS:
         decision.add_event(
             EventReason.NOTICE,
-            f"KeepStep left out invalid data from a report of attempt {decision.attempt.number}: "
-            f"{problem}",
+            f"KeepStep left out invalid data that the job has reported: {problem}",
         )
         decision.update_attempt(intake=replace(intake, problems=(*intake.problems, problem)))
 
@@ -280,13 +277,6 @@ def _record_news(decision: JobDecision, report: GroupReport, events: list[GroupE
         report.checks, [check.at for check in report.checks], attempt.checks_seen
     )
     new_events = tuple(_to_job_event(decision.job.id, report.attempt, event) for event in events)
-    missed = _count_missed_events(events, attempt.events_seen)
-    if missed > 0:
-        decision.add_event(
-            EventReason.NOTICE,
-            f"{missed} events of attempt {report.attempt} are lost: "
-            "its coordinator keeps only the newest",
-        )
     decision.record(events=new_events, checkpoints=checkpoints, pruned=report.pruned, checks=checks)
     # ``report_validation`` uses this running size to limit the events of an attempt.
     added_size = sum(EVENT_OVERHEAD + len(event.message) for event in events)
@@ -298,16 +288,6 @@ def _record_news(decision: JobDecision, report: GroupReport, events: list[GroupE
         checks_seen=checks[-1].at if checks else attempt.checks_seen,
     )
     record_incidents(decision, report, incidents)
-
-
-def _count_missed_events(events: list[GroupEvent], last_saved_seq: int) -> int:
-    """Return how many events are missing between the last saved one and these new ones."""
-    if not events:
-        return 0
-    first_seq = events[0].seq
-    # Each coordinator term has its own range of numbers, so the jump to a new term is no gap.
-    term_start = first_seq // TERM_NUMBERS * TERM_NUMBERS
-    return first_seq - max(last_saved_seq + 1, term_start)
 
 
 def _records_after(

@@ -133,11 +133,11 @@ def _end_group(decision: JobDecision, group: ObservedGroup, stop: Stop) -> None:
     if decision.have_ranks_expired(group.view):
         if will_resume:
             record_loss_while_leaving(decision, report=None)
-        text = "its group disappeared before it reported an outcome"
+        text = "its processes disappeared before they had finished"
         begin_removal(decision, reason=reason, message=text)
     elif left_s <= 0:
-        text = f"its group did not end within {limit_s:g} s"
-        decision.add_event(Reason.STOPPING, f"{text}; KeepStep removes it")
+        text = f"its processes did not end within {limit_s:g} s"
+        decision.add_event(Reason.STOPPING, f"{text}; KeepStep kills them")
         begin_removal(decision, reason=reason, message=text)
     else:
         spec = build_group_spec(decision.job, decision.attempt, group.layout)

@@ -63,7 +63,7 @@ START_MARGIN_S = 60.0  # lets the coordinator report a slow start first
 
 # The job's state in each phase of its group, and the message if the coordinator gives none.
 STATE_OF_PHASE: dict[GroupPhase, tuple[JobState, Reason, str] | None] = {
-    GroupPhase.PLACING: (JobState.STARTING, Reason.STARTING, "starting its agents"),
+    GroupPhase.PLACING: (JobState.STARTING, Reason.STARTING, "starting on its nodes"),
     GroupPhase.PREPARING: (JobState.STARTING, Reason.PREPARING, "preparing its nodes"),
     GroupPhase.WARMING: (JobState.STARTING, Reason.STARTING, "importing the framework"),
     GroupPhase.STARTING: (JobState.STARTING, Reason.STARTING, "starting its ranks"),
@@ -73,12 +73,10 @@ STATE_OF_PHASE: dict[GroupPhase, tuple[JobState, Reason, str] | None] = {
     GroupPhase.ENDED: None,
 }
 ABSENCE_MESSAGES: dict[AbsenceKind, str] = {
-    AbsenceKind.GROUP: (
-        "Ray no longer knows the group: its coordinator and placement group are gone"
-    ),
-    AbsenceKind.NODE: "a node has left the cluster, and Ray no longer knows the group",
-    AbsenceKind.RAY: "Ray was restarted and does not know the group",
-    AbsenceKind.LOCAL_RAY: "Ray was restarted and does not know the group",
+    AbsenceKind.GROUP: ("all processes of the job are gone"),
+    AbsenceKind.NODE: "a node has left the cluster, and the job's processes are gone",
+    AbsenceKind.RAY: "Ray was restarted, which ended the job's processes",
+    AbsenceKind.LOCAL_RAY: "Ray was restarted, which ended the job's processes",
 }
 
 
@@ -276,7 +274,7 @@ def _handle_start_timeout(decision: JobDecision, group: ObservedGroup) -> bool:
     lose_attempt(
         decision,
         Reason.CANNOT_START,
-        f"the group was not ready within timeouts.start_s = {start_s:g} s{detail}",
+        f"its nodes were not ready within timeouts.start_s = {start_s:g} s{detail}",
         decision.now,
     )
     return True
@@ -330,7 +328,7 @@ def _follow_report(decision: JobDecision, group: ObservedGroup) -> bool:
     if state is JobState.STARTING and decision.job.state in (JobState.RUNNING, JobState.RECOVERING):
         state = JobState.RECOVERING
         reason = Reason.RECOVERING
-        text = "a new coordinator is connecting to its agents"
+        text = "reconnecting to its nodes"
     if state is JobState.RECOVERING and report.incidents:
         text = report.incidents[-1].message
     decision.set_job_state(state, reason, report.message or text)
@@ -373,7 +371,7 @@ def _handle_removal(
     )
     if is_newly_cancelled:
         decision.set_job_state(
-            JobState.CANCELLING, Reason.STOPPING, "cancelled on request; removing its group"
+            JobState.CANCELLING, Reason.STOPPING, "cancelled on request; ending its processes"
         )
     elif (
         out_of_reach

@@ -43,7 +43,7 @@ def record_incidents(
 
 def give_up_verdicts(decision: JobDecision) -> None:
     """Mark the incidents as unverified that still wait for a verdict from an ended attempt."""
-    detail = "The attempt ended before a repeated step was compared"
+    detail = "The job stopped before a repeated step was compared"
     waiting = decision.attempt.intake.awaiting_verdict
     decision.record(incidents=tuple(mark_unverified(incident, detail) for incident in waiting))
     decision.update_attempt(intake=replace(decision.attempt.intake, awaiting_verdict=()))
@@ -91,9 +91,7 @@ def _add_verdict(incident: Incident, report: GroupReport) -> Incident:
     # The incident is of an earlier attempt, so this attempt's first resume gives its verdict.
     has_started_over = report.first_restore and report.first_restore.source is Source.NONE
     if not report.resumes or has_started_over:
-        return mark_unverified(
-            incident, "The new attempt has repeated no step that KeepStep could compare"
-        )
+        return mark_unverified(incident, "The job has repeated no step that KeepStep could compare")
     resume = report.resumes[0]
     return replace(
         incident, verification=resume.verification, verification_detail=resume.verification_detail

@@ -46,7 +46,7 @@ def test_a_job_waits_for_a_cordon_and_says_so(server: Running) -> None:
     job = server.submit(**spec)["id"]
     server.control.reconciler.once()
     for answer in (client.get(job), client.plan(server.spec(**spec))):
-        assert answer["message"].startswith("node node0 is cordoned, see `keepstep node list`; needs 2 nodes")
+        assert answer["message"].startswith("node node0 is cordoned; needs 2 nodes")
     metrics = scrape(server)
     assert (
         metrics["keepstep_nodes", (("status", "cordoned"),)]

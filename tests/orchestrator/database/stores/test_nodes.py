@@ -121,7 +121,7 @@ def test_checks_that_hang_are_few_and_hold_jobs_up_only_briefly(engine: Engine) 
     site, started = Site(engine, 20, gpus=8), []
     site.restart(submit=lambda call: started.append(call) or Future())
     (answer,) = decide_queue(site.look(), [job()], 0).answers.values()
-    assert answer.message.startswith("nodes n0, n1, n2 and 17 more are in a health check; ")
+    assert answer.message == "waiting for the nodes' health check"
     site.clock.at += 30
     assert (site.look().nodes_in_check, len(started)) == (frozenset(), MAX_CALLS)
 

@@ -57,7 +57,7 @@ def test_a_group_that_cannot_save_in_time_is_removed_with_an_event(answered: int
     assert [e.reason for e in step.events] == ["Stopping"]
     rests = look(step.job, step.attempt, ABSENT, removed=True).job
     assert rests.message == (
-        f"suspended on request; its group did not end within {90 + saves_s:g} s; "
+        f"suspended on request; its processes did not end within {90 + saves_s:g} s; "
         "it continues from the checkpoint of step 40, 7 steps behind its last one"
     )
     assert rests.failures == ()
@@ -77,7 +77,7 @@ def test_the_resume_point_is_reported_when_the_group_has_vanished(facts: dict[st
     step = look(running(**SUSPEND, **facts), HALFWAY, GONE)
     assert step.job.failures == step.job.open_incidents == ()
     rests = look(step.job, step.attempt, ABSENT, removed=True).job
-    assert rests.message == f"suspended on request; its group disappeared before it reported an outcome; {expected}"
+    assert rests.message == f"suspended on request; its processes disappeared before they had finished; {expected}"
 
 
 @pytest.mark.parametrize(("unsaved", "expected"), [("full", "its newest state could not be saved: full; "), (None, "")])

@@ -165,7 +165,7 @@ def test_a_verdict_that_cannot_come_is_unverified() -> None:
     training.report(generation=3, incidents=waiting)
     removing = replace(training.attempt, state=AttemptState.REMOVING)
     (ended,) = decide_job(training.job, removing, absent(for_s=3.0), True, NOW, ROOTS).incidents
-    assert (ended.verification, ended.verification_detail) == ("unverified", "The attempt ended before a repeated step was compared")
+    assert (ended.verification, ended.verification_detail) == ("unverified", "The job stopped before a repeated step was compared")
 
 
 @pytest.mark.parametrize(

@@ -48,7 +48,6 @@ def test_plan_predicts_the_placement_and_changes_nothing(place: Place) -> None:
     place.clock.at += 1
     answer = place.planner.plan(spec())
     assert isinstance(answer, WaitExplanation)
-    assert answer.message.endswith("position 1 in the queue")
     assert len(place.store.jobs(None, {}, 50, None)[0]) == 1
 
 

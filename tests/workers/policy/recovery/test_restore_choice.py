@@ -273,7 +273,7 @@ def test_a_run_that_ended_before_its_cluster_was_lost_is_not_restarted(catalog: 
     assert short(decision) == (Ended, (), "Completed")
     over = decision.group
     assert (type(over.state), over.ending.outcome, over.ending.ended_at) == (Ended, Outcome.SUCCEEDED, NOW - 3600)
-    assert over.ending.message == "attempt 1 had already ended when its cluster was lost: all 2 ranks exited with code 0"
+    assert over.ending.message == 'the job had already ended when its cluster was lost: "all 2 ranks exited with code 0"'
 
 
 def test_a_checkpoint_that_fails_to_read_is_marked_damaged() -> None:

@@ -64,7 +64,7 @@ def test_a_mirror_needs_no_other_rank_and_stripes_of_other_groups_do_not_mix() -
 
 
 @pytest.mark.parametrize(
-    ("lost", "why"), [(six(new(0), new(2)), "Two nodes of one parity group"), (six(new(0), node(2, parity=())), "That state")]
+    ("lost", "why"), [(six(new(0), new(2)), "Two nodes that back each other up"), (six(new(0), node(2, parity=())), "That state")]
 )
 def test_the_event_says_why_parity_did_not_help(lost: list[AgentStatus], why: str) -> None:
     (event,) = report_lost_state(
@@ -81,4 +81,4 @@ def test_the_event_does_not_name_a_survivor_that_had_not_copied_the_newest_step(
     )
     (event,) = report_lost_state(group(Restoring(NOW - 10), given=spec(6)), seen, NOW, RestoreOrder(Source.STORAGE, 39)).event_log.events
     assert event.message.startswith("no node has the state of ranks 0, 2 at step 42")
-    assert "Two nodes of one parity group" in event.message
+    assert "Two nodes that back each other up" in event.message
