@@ -322,6 +322,16 @@ def base_framework(framework: str) -> str:
     return FRAMEWORKS[framework].base or framework
 
 
+def list_node_counts(framework: str, nodes: int, min_nodes: int | None) -> tuple[int, ...]:
+    """Return the numbers of nodes that a job's spec allows, largest first.
+
+    A trainer keeps its global batch only if each rank can do the work of several whole ranks.
+    """
+    counts = range(nodes, (min_nodes or nodes) - 1, -1)
+    is_trainer = FRAMEWORKS[framework].base is not None
+    return tuple(count for count in counts if not is_trainer or nodes % count == 0)
+
+
 def find_strategy(framework: str, name: str | None) -> StrategySpec:
     """Return the framework's strategy with that name, else its default."""
     strategies = FRAMEWORKS[framework].strategies

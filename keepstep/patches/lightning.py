@@ -24,6 +24,25 @@ FIT_LOOP = LibraryPatch(
         ),
     },
 )
+NODE_COUNT = LibraryPatch(
+    "lightning.node_count",
+    "lower num_nodes in a job that has shrunk",
+    {
+        "module": "_AcceleratorConnector._lazy_init_strategy",
+        "lightning/pytorch/trainer/connectors/accelerator_connector.py": "_num_nodes_flag",
+        "lightning/pytorch/strategies/model_parallel.py": "_data_parallel_size",
+    },
+    optional=True,
+)
+SHRINKING = LibraryPatch(
+    "lightning.shrinking",
+    "keep a fit's global batch on fewer nodes",
+    {
+        "epoch_loop": """_build_kwargs(kwargs, batch, batch_idx)
+            automatic_optimization._training_step(kwargs)""",
+        "LightningModule": "_on_before_batch_transfer(batch, dataloader_idx)",
+    },
+)
 UNFREEZING = LibraryPatch(
     "lightning.unfreezing",
     "keep a resumed epoch from unfreezing layers twice",

@@ -7,6 +7,7 @@ from keepstep.patches.patch import LibraryPatch
 # Only later versions have these. KeepStep uses each one where it exists.
 EPOCH_METHOD = "_run_epoch"
 FIRST_STEP = "_initial_global_step"
+COUNT_TOKENS = "_track_num_input_tokens"
 
 ENTRY = LibraryPatch(
     "transformers.entry",
@@ -25,6 +26,11 @@ LOOP = LibraryPatch(
         "trainer": "_total_loss_scalar _globalstep_last_logged current_flos",
         "transformers/trainer.py": f"{EPOCH_METHOD} {FIRST_STEP}",
     },
+)
+SHRINKING = LibraryPatch(
+    "transformers.shrinking",
+    "keep the Trainer's global batch on fewer nodes",
+    {"TrainingArguments": "__post_init__", "transformers/trainer.py": COUNT_TOKENS},
 )
 ATTRIBUTES = LibraryPatch(
     "transformers.attributes",

@@ -74,6 +74,8 @@ class RankConfig:
     store_secret: str = field(default="", repr=False)
     trial: TrialConfig | None = None
     full_world_size: int = 0  # of a job that has shrunk, when it has all its nodes
+    # The numbers of nodes that the job may have, largest first. None: it does not ask to shrink.
+    node_counts: list[int] | None = None
     master: tuple[str, int] | None = None  # host and port of the store, from torchrun's variables
     role: str | None = None  # a key of ROLES
     # The job asks for no checkpoints, so it may train without memory for a snapshot.
@@ -220,6 +222,7 @@ _VARIABLES = {  # by field of RankConfig
     "full_world_size": _EnvironmentVariable(
         "KEEPSTEP_FULL_WORLD_SIZE", _parse_whole_number, _WHOLE_NUMBER, default=0
     ),
+    "node_counts": _EnvironmentVariable("KEEPSTEP_NODE_COUNTS", json.loads),
     "failure_gap_s": _EnvironmentVariable("KEEPSTEP_FAILURE_GAP_S", float),
     "role": _EnvironmentVariable("KEEPSTEP_ROLE"),
     "min_protection": _EnvironmentVariable(

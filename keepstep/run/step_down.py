@@ -92,12 +92,15 @@ def _leave_status_page(
     page.detach()
 
 
-def leave_warning(reason: EventReason, text: str) -> None:
-    """Print a warning without a ``Run``, and add it to the job's events, once for each start."""
+def leave_warning(reason: EventReason, text: str, key: str = "") -> None:
+    """Print a warning without a ``Run``, and add it to the job's events.
+
+    The event comes once for each ``key``, or else once for each start.
+    """
     print(f"keepstep: {text}", file=sys.stderr, flush=True)
     config = read_environment()
     if config.shm:
-        key = str(config.position.generation)
+        key = key or str(config.position.generation)
         leave_note(config.shm, config.position.rank, reason, key, text)
 
 

@@ -58,6 +58,7 @@ class TrainerOptions:
     caller: StageCaller | None = None  # None: the script's line that has led to the restore
     is_added: bool = False  # KeepStep has added the callback, and not the script
     unsampled_parts: Collection[str] = ()  # too slow to read for the verification of a resume
+    lead_parts: Collection[str] = ()  # after a resize, all ranks take these from rank 0
     # Takes why the state cannot be saved, and returns the protection that is left. Without it, such
     # a state ends the training.
     fall_back: Callable[[ProtectionReport], ProtectionReport] | None = None
@@ -269,6 +270,8 @@ class Training:
         """Return the state that all ranks share, and this rank's own."""
         shared, rank_local = self._adapter.capture(self.parts)
         rank_local.elastic = self.is_elastic
+        if self.is_elastic and self.trainer:
+            rank_local.lead = [*rank_local.lead, *self.trainer.lead_parts]
         rank_local.attached = {name: state() for name, state in self.attached.items()}
         # Record that gradients are missing, so that a resume from this snapshot can warn.
         if self.window.steps:

@@ -11,6 +11,7 @@ from dataclasses import dataclass, field, fields
 from functools import cached_property
 from typing import Literal
 
+from keepstep.frameworks.registry import list_node_counts
 from keepstep.protocol.rank_config import TrialConfig
 from keepstep.protocol.report import RankPhase
 from keepstep.protocol.roles import is_serving_role
@@ -207,6 +208,11 @@ class GroupSpec:
     def prepares(self) -> bool:
         """Whether a node may have long work to do before it starts the launcher."""
         return self.runtime is not None or bool(self.inputs)
+
+    @property
+    def node_counts(self) -> tuple[int, ...]:
+        """The numbers of nodes that ``min_nodes`` and the framework allow, largest first."""
+        return list_node_counts(self.framework, self.resources.nodes, self.resources.min_nodes)
 
     @property
     def in_container(self) -> bool:

@@ -215,6 +215,7 @@ def _rank_config(
     checkpoint_every = spec.checkpoint.every_steps
     snapshot_every = spec.checkpoint.snapshot_every_steps
     folders = _source_folders(spec, restore.step)
+    asks_to_shrink = spec.resources.min_nodes not in (None, spec.resources.nodes)
     # The rank gets this only if there is a state to restore.
     restore_from = RestoreConfig(
         restore.step,
@@ -240,6 +241,7 @@ def _rank_config(
         trial=spec.trial,
         # The size that a job which has shrunk would have with all its nodes.
         full_world_size=world_size if role else spec.resources.nodes * per_node,
+        node_counts=list(spec.node_counts) if asks_to_shrink else None,
         role=role,
         # The job has turned its regular checkpoints off.
         unprotected=checkpoint_every is None and spec.checkpoint.every_seconds is None,

@@ -17,7 +17,9 @@ from keepstep.integrations.trainers.auto_callback import (
     is_added_callback,
     step_aside_in_thread,
 )
-from keepstep.patches.lightning import ADD_CALLBACK
+from keepstep.integrations.trainers.resizing import has_shrunk
+from keepstep.patches.lightning import ADD_CALLBACK, NODE_COUNT
+from keepstep.protocol.rank_config import read_environment
 
 if TYPE_CHECKING:
     from types import ModuleType
@@ -29,6 +31,23 @@ _fitting: list[Trainer] = []  # the Lightning trainer that is inside ``fit``
 
 def hook_lightning(module: ModuleType) -> None:
     ADD_CALLBACK.wrap(module.Trainer, fit=_fit_with_callback)
+    if NODE_COUNT.fits(module=module):
+        NODE_COUNT.wrap(module._AcceleratorConnector, _lazy_init_strategy=_lower_node_count)
+
+
+def _lower_node_count(initialize: Callable[[Any], None], connector: Any) -> None:
+    """Replace the full job's size in a new trainer's settings with the present one.
+
+    Lightning has chosen the strategy by now, so even a single rank keeps DDP and its sampler.
+    """
+    config = read_environment()
+    ranks = config.position.world_size
+    if has_shrunk() and config.node_counts:
+        if connector._num_nodes_flag == config.node_counts[0]:
+            connector._num_nodes_flag = ranks // config.position.local_world_size
+        if getattr(connector.strategy, "_data_parallel_size", None) == config.full_world_size:
+            connector.strategy._data_parallel_size = ranks
+    initialize(connector)
 
 
 def _fit_with_callback(

@@ -29,6 +29,7 @@ from keepstep.integrations.lightning.builtin_callbacks import CallbackState, fin
 from keepstep.integrations.lightning.checkpoint_files import is_intact
 from keepstep.integrations.lightning.fallback import FitFallback
 from keepstep.integrations.lightning.import_names import FINDERS, callback_class
+from keepstep.integrations.lightning.shrinking import FitShrinking
 from keepstep.integrations.trackers.lightning_csv import read_log_positions, rewind_logs
 from keepstep.integrations.trainers.auto_callback import is_left_to_script
 from keepstep.integrations.trainers.support import TrainerPatches
@@ -39,7 +40,7 @@ from keepstep.integrations.trainers.training import (
     check_support,
 )
 from keepstep.patches.data import WORKER_SEEDS
-from keepstep.patches.lightning import FIT_LOOP
+from keepstep.patches.lightning import FIT_LOOP, SHRINKING
 from keepstep.protocol.reasons import EventReason
 from keepstep.state.model_files import (
     GONE,
@@ -102,6 +103,7 @@ class SnapshotFit(TrainerStage):
         check_support(trainer.world_size, remedy, unsupported)
         super().__init__(fallback, parts, is_added)
         self._patches = patches
+        self._shrinking = FitShrinking(trainer, patches)
         self._is_added = is_added
         self._is_saving = False
         self._fetcher: Any = None
@@ -246,7 +248,10 @@ class SnapshotFit(TrainerStage):
             stack.enter_context(suppress_loaders())
             load()
 
-        with FIT_LOOP.wrap(self.loop, _load_combined_loader_states=load_states) as stack:
+        with (
+            FIT_LOOP.wrap(self.loop, _load_combined_loader_states=load_states) as stack,
+            SHRINKING.wrap(self.trainer.strategy, process_dataloader=self._shrinking.adopt_loader),
+        ):
             setup_data()
 
     def _begin_fit(self, begin: Callable[[], None]) -> None:
@@ -268,7 +273,7 @@ class SnapshotFit(TrainerStage):
         self.track_attributes(trainer_parts | self.script_parts)
         self._callback_states = find_callback_states(trainer)
         self._is_saving = True
-        self.restore(self._save_progress, self._load_progress, **trainer_parts)
+        self.restore(self._save_progress, self._load_progress, self._shrinking, **trainer_parts)
         assert self.run.training is not None
         # Each snapshot records where the CSV logs end, and a restart cuts them back to there.
         positions = self.run.training.attach("csv_logs", partial(read_log_positions, trainer))
@@ -331,7 +336,7 @@ class SnapshotFit(TrainerStage):
 
     def __next__(self) -> Any:
         """Return the next batch, and set ``done`` if it is the epoch's last, as a fetcher does."""
-        batch = next(self._batches)
+        batch = self._shrinking.split_group(next(self._batches))
         # Add 1, because Lightning counts this batch as ready only after it has fetched it.
         self.done = (
             self._fetcher.done

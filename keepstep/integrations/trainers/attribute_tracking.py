@@ -10,6 +10,7 @@ import math
 import os
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from functools import partial
 from typing import Any
 
 from keepstep.integrations.trainers.attribute_rules import (
@@ -83,8 +84,11 @@ class AttributeTracker:
         self._warn = warn
         self._part_ids = set(map(id, parts.values()))
         packages = {package_of(type(owner)) for owner in owners.values()}
+        self.sharded_models: list[Any] = []  # those that are not among the parts
         scope = WatchScope(
-            {**parts, **owners}, packages - TRAINERS - KERAS - {"torch"}, _watch_sharded
+            {**parts, **owners},
+            packages - TRAINERS - KERAS - {"torch"},
+            partial(_watch_sharded, self.sharded_models),
         )
         self._watches = {
             name: OwnerWatch(holder, scope, managed | list_managed(holder))
@@ -206,11 +210,14 @@ class AttributeTracker:
                 self._warn(EventReason.STATE_NOT_SAVED, path, describe_loss(path))
 
 
-def _watch_sharded(model: Any, scope: WatchScope, depth: int) -> Watch:
+def _watch_sharded(found: list[Any], model: Any, scope: WatchScope, depth: int) -> Watch:
     # Import it late, because it imports torch.
     from keepstep.integrations.trainers.sharded_attributes import watch_sharded
 
-    return watch_sharded(model, scope, depth)
+    watch = watch_sharded(model, scope, depth)
+    if type(watch) is not Watch:
+        found.append(model)
+    return watch
 
 
 def _list_holders(name: str, owner: Any) -> Iterator[tuple[str, Any, frozenset[str]]]:

@@ -15,6 +15,7 @@ from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from keepstep.integrations.trainers.resizing import SizeObstacle, keep_size
 from keepstep.protocol.node_files import write_atomically
 from keepstep.protocol.protection import ProtectionLevel, ProtectionReport
 from keepstep.protocol.rank_config import read_environment
@@ -97,6 +98,7 @@ class CheckpointFallback:
         ``obstacle`` says why there are no snapshots. ``missing_setting`` is the change that would
         make the trainer write checkpoints from which it can resume, unless it does.
         """
+        keep_size(SizeObstacle(obstacle.reason, obstacle.remedy))
         self._is_recording = True
         if missing_setting:
             reason = f"{obstacle.reason}, and the trainer saves no checkpoint to resume from"

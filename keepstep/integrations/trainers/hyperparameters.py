@@ -47,7 +47,8 @@ def describe_keras(model: keras.Model, batch_size: int | None) -> str:
 
 def _hash_settings(read: Callable[[], object]) -> str:
     # Ranks must agree on their stage, but a value may differ on just one.
-    if read_environment().position.world_size > 1:
+    config = read_environment()
+    if max(config.position.world_size, config.full_world_size) > 1:
         return ""
     try:
         return hash_value(read())

@@ -23,6 +23,14 @@ from keepstep.frameworks.pytorch.loaders.replay import DataPosition, warn_state_
 from keepstep.frameworks.pytorch.wrappers import find_ddp_modules
 from keepstep.integrations.trainers.attribute_tracking import AttributeTracker, name_by_class
 from keepstep.integrations.trainers.auto_callback import find_limit
+from keepstep.integrations.trainers.resizing import (
+    GlobalBatch,
+    SizeObstacle,
+    announce_sizes,
+    check_shrinking,
+    has_shrunk,
+    keep_size,
+)
 from keepstep.integrations.trainers.support import Unsupported
 from keepstep.protocol.protection import ProtectionReport
 from keepstep.protocol.rank_config import read_environment
@@ -30,12 +38,20 @@ from keepstep.protocol.reasons import EventReason
 from keepstep.run.claim import CONCURRENT_TRAININGS, claim_for_trainer, find_other_launcher
 from keepstep.run.stages.caller import StageCaller
 from keepstep.run.start import current_or_start
-from keepstep.run.training import TrainerOptions
+from keepstep.run.training import TrainerOptions, Training
 from keepstep.state.tree import StateError
 
 # Limits for the scores of a validation, so that they fit on the status page.
 MAX_SCORES = 20
 MAX_NAME_BYTES = 64
+_SYNC_BATCH_NORM = SizeObstacle(
+    "SyncBatchNorm needs the batches of all ranks at once", "Use ordinary batch norm"
+)
+_SHARDED_ATTRIBUTE = SizeObstacle(
+    "KeepStep cannot reshard a second model that an attribute holds",
+    "Name that model in the callback, as in KeepStep(reference=model)",
+)
+_FIXED_STATE = SizeObstacle("Its state fits only one number of ranks", "Use DDP or FSDP 2")
 
 
 class Fallback(Protocol):
@@ -44,6 +60,15 @@ class Fallback(Protocol):
     caller: StageCaller
 
     def take_over(self, obstacle: ProtectionReport) -> ProtectionReport: ...
+
+
+class Shrinking(Protocol):
+    """Gives a trainer on fewer nodes the steps of the full job."""
+
+    framework: str
+    global_batch: GlobalBatch | None
+
+    def list_obstacles(self) -> dict[SizeObstacle, object]: ...
 
 
 def count_saved_steps(caller: StageCaller) -> int:
@@ -136,6 +161,8 @@ class TrainerStage:
             fallback.caller,
             is_added,
             unsampled_parts={"trainer", "data_position", "plain_attributes", "module_modes"},
+            # As in the trainer's own checkpoints, rank 0's logs and callbacks stand for all ranks.
+            lead_parts=("trainer", "data_position", "plain_attributes"),
             # The trainer's own checkpoints would lose the script's parts.
             fall_back=None if script_parts else fallback.take_over,
         )
@@ -178,7 +205,14 @@ class TrainerStage:
             self.attributes.keep_changes(*self._first_validation)
         self._first_validation = None
 
-    def restore(self, save: Callable[[], Any], load: Callable[[Any], None], **parts: Any) -> None:
+    def restore(
+        self,
+        save: Callable[[], Any],
+        load: Callable[[Any], None],
+        shrinking: Shrinking,
+        /,
+        **parts: Any,
+    ) -> None:
         """Begin the stage: restore the trainer's progress, then the parts that are not None.
 
         ``save`` returns that progress for each snapshot, and ``load`` puts it back. The parts come
@@ -186,16 +220,23 @@ class TrainerStage:
         """
         if "elastic" in self.script_parts:
             raise StateError(
-                "KeepStep: the callback cannot resume with another number of ranks. "
-                "Remove `elastic`, and keep that number"
+                "KeepStep: the callback takes no option `elastic`. "
+                "Remove `elastic`, and set resources.min_nodes"
             )
         parts |= self.script_parts
         parts = {name: part for name, part in parts.items() if part is not None}
         parts["plain_attributes"] = self.attributes
         progress = SimpleNamespace(state_dict=save, load_state_dict=load)
-        self.run.restore_trainer(self._options, trainer=progress, data_position=self.data, **parts)
+        elastic = self._may_shrink(shrinking, parts["model"])
+        self.run.restore_trainer(
+            self._options, elastic=elastic, trainer=progress, data_position=self.data, **parts
+        )
         training = self.run.training
         assert training is not None
+        if training.is_elastic and shrinking.global_batch:
+            self._follow_resize(training, shrinking.global_batch)
+        elif has_shrunk():
+            keep_size(_FIXED_STATE)
         training.owners = self.owners()
         # DDP's flag says whether the next forward pass broadcasts the buffers. A validation clears
         # it, so a restart must get it back too.
@@ -204,6 +245,32 @@ class TrainerStage:
         if synced_buffers is not None:
             self._ddp.require_forward_param_sync = synced_buffers
             self._syncs_buffers = synced_buffers
+
+    def _may_shrink(self, shrinking: Shrinking, model: torch.nn.Module) -> bool:
+        """Return whether the job asks to shrink, and would train the same. See ``keep_size``."""
+        if not self.run.config.node_counts:
+            return False
+        obstacles = shrinking.list_obstacles() | {
+            _SYNC_BATCH_NORM: any(
+                isinstance(module, torch.nn.SyncBatchNorm) for module in model.modules()
+            ),
+            _SHARDED_ATTRIBUTE: self.attributes and self.attributes.sharded_models,
+        }
+        return check_shrinking(shrinking.framework, obstacles)
+
+    def _follow_resize(self, training: Training, global_batch: GlobalBatch) -> None:
+        """Raise StateError if another number of ranks has saved the state, with other batches."""
+        ranks = self.run.config.position.world_size
+        current = global_batch._asdict()
+        saved = training.attach("sizes", partial(dict, ranks=ranks, global_batch=current))
+        if saved and saved["ranks"] != ranks:
+            if saved["global_batch"] != current:
+                raise StateError(
+                    f"restore: the global batch was {saved['global_batch']}, but is {current}. "
+                    "Keep resources.nodes, and let no setting depend on the number of ranks"
+                )
+            self.data.forget_random_states()
+        announce_sizes()
 
     def finish_step(self) -> None:
         """Count the last update, if there is one. Raise SystemExit if the job is being stopped."""

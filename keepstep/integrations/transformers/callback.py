@@ -36,6 +36,7 @@ from keepstep.integrations.trainers.training import (
 )
 from keepstep.integrations.transformers.fallback import UPGRADE, TrainerFallback
 from keepstep.integrations.transformers.log_history import LogHistoryEncoder, decode_log_history
+from keepstep.integrations.transformers.shrinking import TrainerShrinking
 from keepstep.integrations.transformers.trainer_loop import LoopPosition, TrainerLoop
 from keepstep.patches.data import WORKER_SEEDS
 from keepstep.patches.patch import PatchMismatch
@@ -108,6 +109,7 @@ def prepare_snapshots(
     except Unsupported as error:
         fallback.obstacle = error.report
         return fallback.choose_checkpoint(checkpoint)
+    shrinking = TrainerShrinking(trainer, patches)
     loop = TrainerLoop(trainer, patches, call)
 
     # Start our stage after the callbacks' ``on_train_begin``. Check the trainer again there, this
@@ -120,7 +122,7 @@ def prepare_snapshots(
             return control
         try:
             _check_trainer(trainer, trainer=trainer)
-            loop.listener = _TransformersStage(trainer, loop, fallback, patches, call)
+            loop.listener = _TransformersStage(trainer, loop, shrinking, fallback, patches, call)
         except Unsupported as error:
             fallback.obstacle = error.report
         return control
@@ -200,12 +202,14 @@ class _TransformersStage(TrainerStage):
         self,
         trainer: Trainer,
         loop: TrainerLoop,
+        shrinking: TrainerShrinking,
         fallback: TrainerFallback,
         patches: TrainerPatches,
         call: ExitStack,
     ) -> None:
         self.trainer = trainer
         self._loop = loop
+        self._shrinking = shrinking
         self._fallback = fallback
         self._until_train_returns = call
         callback = _find_script_callback(trainer)
@@ -283,7 +287,9 @@ class _TransformersStage(TrainerStage):
         # loaded its own checkpoint from the middle of an epoch. A restore overwrites it.
         self.data.taken = self._loop.position.batches
         self._until_train_returns.enter_context(self.data.count_worker_starts())
-        self.restore(self._save_progress, self._load_progress, **self._find_parts())
+        self.restore(
+            self._save_progress, self._load_progress, self._shrinking, **self._find_parts()
+        )
         # An earlier training of this job may have its best checkpoint in the same folder. Copy that
         # before we overwrite it, because a restart loads it again.
         follows_other_training = not self.saved_steps and self.run.job_steps

@@ -18,13 +18,14 @@ from keepstep.integrations.trainers.auto_callback import (
     step_aside_in_thread,
 )
 from keepstep.integrations.trainers.hyperparameters import describe_transformers
+from keepstep.integrations.trainers.resizing import has_shrunk
 from keepstep.integrations.trainers.support import remove_patches
 from keepstep.integrations.transformers.fallback import (
     UPGRADE,
     TrainerFallback,
     accept_own_output,
 )
-from keepstep.patches.transformers import ENTRY, OUTPUT_DIR
+from keepstep.patches.transformers import ENTRY, OUTPUT_DIR, SHRINKING
 from keepstep.protocol.protection import ProtectionLevel, ProtectionReport
 from keepstep.run.stages.caller import find_caller
 from keepstep.run.step_down import leave_trainer, step_down
@@ -33,7 +34,7 @@ from keepstep.state.arrays import isinstance_by_name
 if TYPE_CHECKING:
     from types import ModuleType
 
-    from transformers import Trainer
+    from transformers import Trainer, TrainingArguments
 
 _OWN_TRAIN = ProtectionReport(
     ProtectionLevel.NONE,
@@ -50,6 +51,15 @@ def hook_trainer(module: ModuleType) -> None:
     ENTRY.wrap(module.Trainer, train=_train)
     ENTRY.wrap(module.CallbackHandler, on_train_begin=_notice_other_training)
     OUTPUT_DIR.wrap(module.TrainingArguments, __post_init__=accept_own_output)
+    SHRINKING.wrap(module.TrainingArguments, __post_init__=_keep_token_average)
+
+
+def _keep_token_average(finish: Callable[[Any], None], args: TrainingArguments) -> None:
+    """Wrap ``__post_init__``, in which some versions turn this setting off for a single rank."""
+    averages = getattr(args, "average_tokens_across_devices", False)
+    finish(args)
+    if averages and has_shrunk():
+        args.average_tokens_across_devices = True
 
 
 def _train(

@@ -20,14 +20,11 @@ from keepstep.state.elastic import adapt_local_state
 from keepstep.state.saved_stages import SavedStage, unpack_stages
 from keepstep.state.tree import StateError, StateUnavailable
 
-_WAITS = (
-    "Although the script says elastic=True, this job will wait for a lost node instead of "
-    "shrinking: {problem}. To let it shrink, use"
-)
+_WAITS = "This job will wait for a lost node instead of shrinking: {problem}. To let it shrink, use"
 KEEPS_SIZE = (
     f"{_WAITS} data = keepstep.data.Batches(len(dataset), batch_size) and data.loader(dataset)"
 )
-FIXED_SHARDS = f"{_WAITS} fully_shard"
+FIXED_SHARDS = f"{_WAITS} DDP or fully_shard (FSDP 2)"
 
 
 def find_indivisible_part(parts: Mapping[str, Any]) -> str | None:

@@ -91,7 +91,7 @@ def _find_quota_problems(spec: JobSpec, project: Project) -> Iterator[FieldError
     resources = spec.resources
     # An elastic job can start with ``min_nodes``. But a checkpoint that it starts from may need all
     # nodes.
-    fewest_nodes = resources.nodes if spec.start_from else resources.min_nodes or resources.nodes
+    fewest_nodes = resources.nodes if spec.start_from else spec.node_counts[-1]
     gpus = resources.gpus_per_node * fewest_nodes
     needs = f"the job needs {format_quantity(gpus, 'GPU')}"
     if project.limit is not None and gpus > project.limit:

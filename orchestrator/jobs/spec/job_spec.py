@@ -28,6 +28,7 @@ from keepstep.frameworks.registry import (
     FRAMEWORKS,
     find_strategy,
     format_choices,
+    list_node_counts,
     sharing_caveat,
 )
 from keepstep.launcher.command.command_line import add_arguments
@@ -593,6 +594,11 @@ class JobSpec(SpecSection):
             and self.one_process
             and self.resources.nodes > 1
         )
+
+    @property
+    def node_counts(self) -> tuple[int, ...]:
+        """The numbers of nodes that ``min_nodes`` and the framework allow, largest first."""
+        return list_node_counts(self.framework, self.resources.nodes, self.resources.min_nodes)
 
     @property
     def one_process(self) -> bool:

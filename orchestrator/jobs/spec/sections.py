@@ -80,7 +80,8 @@ class Resources(SpecSection):
         le=MAX_NODES,
         description=(
             "Fewest nodes to start or continue with if no more are free, up to `nodes`; "
-            "null: `nodes`. The script must call `run.restore(..., elastic=True)`."
+            "null: `nodes`. Your own loop must call `run.restore(..., elastic=True)`. With "
+            "`framework` transformers or lightning, the job uses only numbers that divide `nodes`."
         ),
     )
     spare_nodes: int = Field(

@@ -121,8 +121,11 @@ def find_needed_nodes(records: Collection[NodeRecord], jobs: Iterable[Job], now:
     needed: set[str] = set()
     if not doubtful:
         return needed
-    wanted = (job.spec.resources for job in jobs if job.stop is None)
-    demands = {(node_requirements(one), one.min_nodes or one.nodes, one.nodes) for one in wanted}
+    demands = {
+        (node_requirements(job.spec.resources), job.spec.node_counts[-1], job.spec.resources.nodes)
+        for job in jobs
+        if job.stop is None
+    }
     for requirements, min_nodes, full_size in demands:
         fitting = [
             name

@@ -122,6 +122,7 @@ class PlacementRequest(SchedulerWorkload):
 
     nodes: int = 1
     min_nodes: int = 1
+    node_counts: tuple[int, ...] = ()  # the only ones that it can use, largest first; empty: any
     spares: int = 0  # it will ask for these later
     barred_nodes: frozenset[str] = frozenset()  # nodes that it must not get, such as its own
     avoided_nodes: frozenset[str] = frozenset()  # nodes to choose last
@@ -144,6 +145,10 @@ class PlacementRequest(SchedulerWorkload):
             self.is_replacement,
             self.only_spares,
         )
+
+    def round_down(self, nodes: int) -> int:
+        """Return how many of these nodes it can use. They must be at least ``min_nodes``."""
+        return next((count for count in self.node_counts if count <= nodes), nodes)
 
     def holding(self, nodes: Iterable[str]) -> RunningJob:
         """Return the job as if it had just got these nodes, so that it cannot yield them yet."""

@@ -332,7 +332,7 @@ def _vacate_before_deadline(
     # The nodes that the job still lacks, not counting those that are on their way to its
     # coordinator.
     ungranted_nodes = report.missing - len(unacknowledged_nodes(attempt, report))
-    min_nodes = resources.min_nodes or resources.nodes
+    min_nodes = job.spec.node_counts[-1]
     can_shrink = job.scheduling.elastic and resources.nodes - ungranted_nodes >= min_nodes
     if ungranted_nodes > 0 and not can_shrink and job.scheduling.claim is None:
         lead_time_s += HOPELESS_S  # no replacement is in sight, so leave earlier

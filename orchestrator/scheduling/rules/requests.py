@@ -38,6 +38,7 @@ def build_waiting_request(
         requirements=node_requirements(resources),
         nodes=resources.nodes,
         min_nodes=min_nodes_to_start(job),
+        node_counts=job.spec.node_counts,
         spares=resources.spare_nodes,
         avoided_nodes=find_suspect_nodes(job, attempt) | job.scheduling.node_history.avoided,
         claim=job.scheduling.claim,
@@ -51,13 +52,10 @@ def min_nodes_to_start(job: Job) -> int:
     ranks. If that is not known yet, it may do so unless it has a checkpoint, which may need all
     nodes.
     """
-    resources = job.spec.resources
     may_start_small = job.scheduling.elastic
     if may_start_small is None:  # it has not trained yet
         may_start_small = job.stored_step is None
-    if resources.min_nodes and may_start_small:
-        return resources.min_nodes
-    return resources.nodes
+    return job.spec.node_counts[-1] if may_start_small else job.spec.resources.nodes
 
 
 def find_suspect_nodes(job: Job, attempt: Attempt | None) -> frozenset[str]:

@@ -252,7 +252,7 @@ class _SchedulerPass:
             return False
         self._placed[request.id] = self._pool.take(
             capped.requirements,
-            min(capped.nodes, available),
+            request.round_down(min(capped.nodes, available)),
             avoided=request.avoided_nodes,
             spares=request.spares,
             among=free,
@@ -307,7 +307,7 @@ class _SchedulerPass:
         reservation = self._find_reservation_against(capped)
         barred = request.barred_nodes.union(reservation.nodes if reservation else ())
         # Try for all wanted nodes first, then for the fewest that it can use.
-        for count in sorted({capped.nodes, request.min_nodes}, reverse=True):
+        for count in sorted({request.round_down(capped.nodes), request.min_nodes}, reverse=True):
             tiers = self._offer_candidates(capped, over_limit)
             if selection := victims.choose_victims(outlook, capped, count, tiers, barred):
                 return self._book.add(request, selection, over_limit)

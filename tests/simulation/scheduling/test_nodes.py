@@ -5,11 +5,12 @@ from __future__ import annotations
 import pytest
 
 from orchestrator.jobs.model.states import JobState
-from tests.simulation.driver import Run
+from tests.simulation.driver import ENDLESS, Run
 from tests.simulation.group import CHECKPOINT_EVERY
 from tests.simulation.scenarios import (
     held_nodes,
     incidents,
+    job,
     lineup,
     lost_steps,
     recovers,
@@ -90,6 +91,32 @@ def test_a_job_saves_before_it_shrinks_for_a_drain(run: Run) -> None:
     trains_again(run)
     assert lineup(run) == ["node0", "node2", "node3"]
     assert stored_step(run) == starts(run)[-1].step
+
+
+def submit_trainer(run: Run) -> None:
+    resources = {"cpus_per_node": 4, "nodes": 4, "min_nodes": 1}
+    run.submit({"name": "trainer", "framework": "lightning", "command": ["train", str(ENDLESS), "elastic"], "resources": resources})
+    until(run, lambda: job(run, -1).step)
+
+
+@pytest.mark.slow
+def test_a_trainer_shrinks_to_a_size_that_divides_its_nodes_and_grows_back(run: Run) -> None:
+    submit_trainer(run)
+    run.cluster.draining = {"node1"}
+    trains_again(run)
+    assert len(lineup(run)) == 2
+    known = len(starts(run))
+    assert not run.wait(120, lambda: len(starts(run)) > known)  # the third node changes nothing
+    run.cluster.draining = set()
+    trains_again(run)
+    assert len(lineup(run)) == 4
+
+
+@pytest.mark.slow
+def test_a_trainer_starts_at_a_size_that_divides_its_nodes(run: Run) -> None:
+    training(run, nodes=1, preemptible=False)
+    submit_trainer(run)
+    assert (len(lineup(run, 1)), job(run, 1).attempt) == (2, 1)
 
 
 @pytest.mark.exhaustive

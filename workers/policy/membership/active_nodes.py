@@ -284,15 +284,9 @@ def list_allowed_sizes(group: Group) -> list[int]:
     It may be smaller than requested only if it has ``min_nodes``, and its script allows that. Sizes
     with which the script has failed are left out.
     """
-    resources = group.spec.resources
-    fewest = resources.nodes
-    if group.membership.elastic and resources.min_nodes:
-        fewest = resources.min_nodes
-    return [
-        size
-        for size in range(resources.nodes, fewest - 1, -1)
-        if size not in group.membership.failed_sizes
-    ]
+    spec = group.spec
+    sizes = spec.node_counts if group.membership.elastic else (spec.resources.nodes,)
+    return [size for size in sizes if size not in group.membership.failed_sizes]
 
 
 def _count_missing_nodes(group: Group) -> int:

@@ -334,6 +334,10 @@ class DataPosition:
         self._worker_starts.load_state_dict(state.get("worker_starts", _STARTS_IN_0_3))
         self._seeker = LoaderSeeker(state.get("anchor"))
 
+    def forget_random_states(self) -> None:
+        """Keep only the place in the epoch, of a loaded position that another rank has saved."""
+        self.load_state_dict(self.loaded_state | {"marks": [], "workers": {}})
+
 
 def _is_known_wrapper(loader: Any) -> bool:
     """Return whether it is a loader from accelerate that we can see through to its base loader.
