@@ -117,6 +117,7 @@ def assemble_control_plane(
     user_limits: UserLimits | None = None,
     closed: Sequence[str] = (),
     webhook_url: str | None = None,
+    public_url: str = "",
     uids: range = DEFAULT_UIDS,
     isolate_admins: bool = False,
     cluster_problem: Callable[[], str | None] = lambda: None,
@@ -208,7 +209,7 @@ def assemble_control_plane(
         ownership=OwnershipService(store.projects),
         users=UserService(store.accounts, clock),
         projects=projects,
-        targets=TargetService(store.outbox, FernetVault(keys), clock, webhook_url),
+        targets=TargetService(store.outbox, FernetVault(keys), clock, webhook_url, public_url),
         status=StatusService(store, node_service, clock),
     )
     return ControlPlane(services, reconciler, lease, store, clock)
@@ -331,6 +332,7 @@ def _assemble_for_ray(
         isolate_admins=settings.isolate_admins,
         closed=[str(settings.state_dir), "/proc", "/dev"],
         webhook_url=settings.webhook_url.get_secret_value() if settings.webhook_url else None,
+        public_url=settings.public_url or "",
         cluster_problem=lambda: cluster.problem,
     )
 

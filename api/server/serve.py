@@ -94,7 +94,8 @@ def serve(
         # The control plane is all that stands behind the routes: database, cluster and reconciler.
         control = stack.enter_context(
             bootstrap.run_control_plane(
-                settings,
+                # Notifications need an address for their links.
+                settings.model_copy(update={"public_url": settings.public_url or address}),
                 nodes,
                 gpus_per_node,
                 guard_fds,

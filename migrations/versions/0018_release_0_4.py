@@ -3,6 +3,7 @@
 import itertools
 import json
 import logging
+import re
 import time
 from collections.abc import Sequence
 from typing import Any
@@ -59,8 +60,8 @@ def upgrade() -> None:
     _migrate_specs()
     _drop_claims()
     _merge_verification_steps()
-    _migrate_targets()
     _merge_outboxes()
+    _migrate_targets()
     op.drop_table("past_jobs")
     op.drop_table("past_failures")
     _turn_uploads_into_paths()
@@ -190,13 +191,14 @@ def _find_stop_cause(job: sa.Row[Any]) -> str | None:
 
 
 def _migrate_targets() -> None:
-    """Replace the event CurveJumped. Dropping it could leave no event, which stands for all.
+    """Replace removed events. Dropping them could leave no event, which stands for all.
 
     Jobs that used to fail may now need action instead, so their targets get that event too.
     """
     connection = op.get_bind()
     for target_id, stored in connection.execute(sa.select(TARGETS)).all():
-        events = json.loads(stored.replace("CurveJumped", "ResumeDiffers"))
+        renamed = stored.replace("CurveJumped", "ResumeDiffers").replace("BreakerReset", "BreakerTripped")
+        events = json.loads(re.sub(r"Node(Cordoned|Draining|Uncordoned|Lost)|NoNodeLeft", "NodeNeedsAction", renamed))
         if "JobFailed" in events:
             events.append("NeedsAction")
         unique = json.dumps(list(dict.fromkeys(events)))

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from itertools import product
 from typing import Any
 
 from pydantic import TypeAdapter
 from pydantic_core import from_json
 from sqlalchemy import Connection, Engine, delete, func, insert, or_, select, update
 
+from keepstep.common.formatting.units import format_names
 from orchestrator.accounts.model.permissions import ALL_PROJECTS
 from orchestrator.accounts.model.projects import DEFAULT_PROJECT
 from orchestrator.database.engine import read_transaction, write_transaction
@@ -38,55 +40,55 @@ _TARGET = TypeAdapter(NotificationTarget)
 def add_notifications(connection: Connection, notifications: Sequence[Notification]) -> None:
     """Queue notifications for the targets that want them, in the transaction of their cause.
 
-    A notification about a node also goes to the projects whose jobs ran there lately.
+    A notification about a node also goes to the projects whose jobs ran there lately. It names
+    those of these jobs that each target may know of.
     """
     if not notifications:
         return
-    projects_by_node: dict[str | None, set[str]] = {}
+    jobs_by_node: dict[str | None, set[tuple[str, str]]] = {}
     if any(notification.node for notification in notifications):
-        projects_by_node = _find_projects_by_node(connection, notifications[0].at - AFFECTED_S)
+        jobs_by_node = _find_jobs_by_node(connection, notifications[0].at - AFFECTED_S)
     # The lock keeps a target from being deleted before its rows are inserted.
     locked = select(TARGETS).with_for_update(read=True, key_share=True)
     targets = _read_targets(connection, locked)
-    rows = [
-        encode_row(OUTBOX, notification) | {"target_id": target.id}
-        for notification in notifications
-        for target in targets
-        if target.wants(notification, projects_by_node.get(notification.node, ()))
-    ]
+    rows = []
+    for notification, target in product(notifications, targets):
+        jobs = jobs_by_node.get(notification.node, ())
+        if target.wants(notification, [project for project, _ in jobs]):
+            names = sorted(
+                name for project, name in jobs if target.project in (ALL_PROJECTS, project)
+            )
+            text = notification.text + (f" It affects {format_names(names)}." if names else "")
+            rows.append(encode_row(OUTBOX, notification) | {"text": text, "target_id": target.id})
     if rows:
         connection.execute(insert(OUTBOX), rows)
 
 
-def _find_projects_by_node(connection: Connection, since: float) -> dict[str | None, set[str]]:
-    """Return by node name the projects whose jobs ran or failed there since a Unix time.
-
-    Only projects that have a target count.
-    """
-    job_conditions = (
-        JOBS.c.project.in_(select(TARGETS.c.project)),
-        or_(JOBS.c.ended_at.is_(None), JOBS.c.ended_at > since),
-    )
+def _find_jobs_by_node(
+    connection: Connection, since: float
+) -> dict[str | None, set[tuple[str, str]]]:
+    """Return by node the project and name of each job that ran or failed there since a time."""
+    is_recent = or_(JOBS.c.ended_at.is_(None), JOBS.c.ended_at > since)
     ran = (
-        select(JOBS.c.project, ATTEMPTS.c.nodes)
+        select(JOBS.c.project, JOBS.c.name, ATTEMPTS.c.nodes)
         .join_from(JOBS, ATTEMPTS)
         .where(func.coalesce(ATTEMPTS.c.ended_at, since) >= since)
     )
     # An attempt forgets a node that it has replaced, often before Ray reports the loss.
     failed = (
-        select(JOBS.c.project, INCIDENTS.c.blamed_node_name)
+        select(JOBS.c.project, JOBS.c.name, INCIDENTS.c.blamed_node_name)
         .join_from(JOBS, INCIDENTS)
         .where(INCIDENTS.c.at >= since)
     )
-    projects: dict[str | None, set[str]] = {}
-    for project, places in connection.execute(ran.where(*job_conditions).distinct()):
+    jobs: dict[str | None, set[tuple[str, str]]] = {}
+    for project, name, places in connection.execute(ran.where(is_recent)):
         for place in from_json(places):
-            projects.setdefault(place.get("name", ""), set()).add(project)
-    for project, name in connection.execute(
-        failed.where(*job_conditions, INCIDENTS.c.blamed_node_name.is_not(None)).distinct()
+            jobs.setdefault(place.get("name", ""), set()).add((project, name))
+    for project, name, node in connection.execute(
+        failed.where(is_recent, INCIDENTS.c.blamed_node_name.is_not(None))
     ):
-        projects.setdefault(name, set()).add(project)
-    return projects
+        jobs.setdefault(node, set()).add((project, name))
+    return jobs
 
 
 class SqlOutbox:

@@ -244,6 +244,7 @@ class NodeRecord:
     pending_check: PendingCheck | None = None
     clear_requested_at: float | None = None  # until its monitor has ended its conditions
     last_check: FinishedCheck | None = None
+    is_escalated: bool = False  # a person has been asked about its current outage
     checks_since_pass: int = 0  # checks in a row that it did not pass
     storage_mount: str | None = None  # see ``HealthReport``; None: not reported yet
     unavailable_checks: tuple[str, ...] = ()  # see ``HealthReport``
@@ -425,6 +426,7 @@ class NodeChange:
         self.now = now
         self.actor = actor
         self.events: list[NodeEventRecord] = []
+        self.request = ""  # what a notification asks of a person
 
     @property
     def changed(self) -> bool:

@@ -257,6 +257,11 @@ def _say_how_to_empty(record: NodeRecord) -> str:
     return "If the repair disturbs jobs, first drain the node"
 
 
+def summarize_node(record: NodeRecord, advice: NodeAdvice) -> str:
+    """Return what a person must do about a node, or else what KeepStep is doing."""
+    return " ".join(filter(None, (f"{record.name}:", advice.why, advice.remedy)))
+
+
 def _say_when_checked(record: NodeRecord, busy: bool, now: float) -> str:
     if busy or record.automatic is None:
         return "when it has no jobs"

@@ -25,6 +25,7 @@ from orchestrator.nodes.model.records import (
 from orchestrator.nodes.rules import checks, suspects
 from orchestrator.nodes.rules.advice import ALARM_MESSAGES
 from orchestrator.nodes.rules.availability import find_needed_nodes
+from orchestrator.nodes.rules.escalation import escalate_node
 from orchestrator.nodes.rules.observation import apply_health_report, is_forgotten, observe_nodes
 from orchestrator.nodes.rules.quarantine import advance_quarantine
 from orchestrator.nodes.rules.repairs import RepairFacts, advance_repairs
@@ -101,6 +102,9 @@ def plan_nodes(world: NodePlanInput, now: float) -> NodePlan:
     advance_repairs([*changes.values()], facts)
     records = [change.record for change in changes.values()]
     alarms, events = _update_alarms(records, world.alarms, is_tripped, now)
+    for change in changes.values():
+        if not is_forgotten(change.record, now):
+            escalate_node(change, change.record.is_held(world.busy), world.alarms)
     listed_names = {node.name for node in world.nodes}
     forget = [
         change.record

@@ -201,15 +201,15 @@ class SqlNodes:
                 ("key",),
             )
             _add_events(connection, plan.all_events)
+            add_notifications(connection, build_node_notifications(plan))
 
 
 def _add_events(connection: Connection, events: Sequence[NodeEventRecord]) -> None:
-    """Insert events with their notifications and audit entries, and drop the expired history."""
+    """Insert events with their audit entries, and drop the expired history."""
     if not events:
         return
     connection.execute(insert(NODE_EVENTS), [encode_row(NODE_EVENTS, event) for event in events])
     connection.execute(delete(NODE_EVENTS).where(NODE_EVENTS.c.at < events[0].at - HISTORY_S))
-    add_notifications(connection, build_node_notifications(events))
     add_entries(connection, audit_automatic_cordons(events))
 
 

@@ -65,7 +65,7 @@ OPTIONS = (
     "route",
 )
 
-CLUSTER_EVENTS = (NoticeEvent.BREAKER_TRIPPED, NoticeEvent.BREAKER_RESET, NoticeEvent.NO_NODE_LEFT)
+CLUSTER_EVENTS = (NoticeEvent.BREAKER_TRIPPED,)
 SETTING = "webhook_url"  # the name of the target that stands for this setting
 _NOT_FOR_SETTING = (
     NoticeEvent.JOB_SUCCEEDED,

@@ -9,6 +9,7 @@ from __future__ import annotations
 import base64
 import secrets
 from collections.abc import Sequence
+from dataclasses import replace
 
 from orchestrator.accounts.model.permissions import ALL_PROJECTS, Permission
 from orchestrator.accounts.principal import ScopedService
@@ -26,6 +27,7 @@ from orchestrator.notifications.rules.targets import (
 )
 from orchestrator.notifications.service import senders
 from orchestrator.notifications.store import SqlOutbox
+from orchestrator.status.rules.report import link_to
 from workers.system.background import BoundedExecutor
 
 SEND_S = 25.0  # for one message; the client waits 30 s for the result of a test
@@ -37,19 +39,27 @@ LOCKED_REMEDY = (
 
 
 class TargetService(ScopedService):
-    """Manages and tests the targets of notifications. ``webhook_url``: the setting.
+    """Manages and tests the targets of notifications.
+
+    ``webhook_url``: the setting. ``public_url``: how links begin.
 
     Every method can raise Unavailable, and those that take a name NotFoundError
     ``target_not_found``.
     """
 
     def __init__(
-        self, outbox: SqlOutbox, vault: FernetVault, clock: WallClock, webhook_url: str | None
+        self,
+        outbox: SqlOutbox,
+        vault: FernetVault,
+        clock: WallClock,
+        webhook_url: str | None,
+        public_url: str = "",
     ) -> None:
         self._outbox = outbox
         self._vault = vault
         self._clock = clock
         self._webhook_url = webhook_url
+        self._public_url = public_url.rstrip("/")
         # By target, so that one that hangs uses up no threads of others.
         self._calls: dict[int | None, BoundedExecutor] = {}
 
@@ -159,6 +169,10 @@ class TargetService(ScopedService):
     def send(self, target: NotificationTarget, notifications: Sequence[Notification]) -> None:
         """Try once to send notifications as one message, within SEND_S. Raises DeliveryError."""
         calls = self._calls.setdefault(target.id, BoundedExecutor(MAX_CALLS_PER_TARGET))
+        notifications = [
+            replace(one, text=f"{one.text} {self._public_url}{link_to(one.node, one.job_id)}")
+            for one in notifications
+        ]
         try:
             # Only the setting's target has nothing sealed.
             values = self._vault.open(target.sealed) if target.sealed else {}

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from keepstep.common.formatting.units import format_duration
-from keepstep.protocol.reasons import CONTROL, WARNINGS, Reason, WarningScope
+from keepstep.protocol.reasons import CONTROL, WARNINGS, EventReason, Reason, WarningScope
 from keepstep.protocol.sanitizing import cut_text, quote_job_text
 from orchestrator.jobs.model.entities import Job, JobEvent
 from orchestrator.jobs.model.states import JobState
@@ -49,17 +49,24 @@ def find_job_need(job: Job, warnings: Sequence[JobEvent], now: float) -> JobNeed
     """Return the most urgent thing that a person must do for a job, or None."""
     if job.state in (JobState.CANCELLING, JobState.CANCELLED):
         return None
-    doubts = (describe_warning(job, one) for one in warnings[::-1] if _holds(one, job))
+    doubts = (
+        describe_warning(job, warning)
+        for warning in reversed(warnings)
+        if warning.reason in CURED_BY
+        or WARNINGS[warning.reason] is WarningScope.EVERY_RESUME
+        or warning.reason == EventReason.RESUME_DIFFERS
+    )
     return (
-        describe_halt(job)
-        or describe_wait(job, now)
+        _describe_halt(job)
+        or _describe_wait(job)
+        or describe_pause(job, now)
         or describe_overdue_saves(job)
-        or next(doubts, None)
+        or next(filter(None, doubts), None)
         or _describe_spending(job, now)
     )
 
 
-def describe_halt(job: Job) -> JobNeed | None:
+def _describe_halt(job: Job) -> JobNeed | None:
     """Return the need of a job that has failed, or that KeepStep has suspended."""
     where = f" at step {job.step:,}" if job.step else ""
     evidence = quote(job.message, job.message_source)
@@ -77,17 +84,21 @@ def describe_halt(job: Job) -> JobNeed | None:
     return JobNeed(job.stop.cause, at, what, evidence, remedy[:1].upper() + remedy[1:])
 
 
-def describe_wait(job: Job, now: float) -> JobNeed | None:
-    """Return the need of a job that waits for what only a person can give, or waits too long."""
-    if job.state.final:
+def _describe_wait(job: Job) -> JobNeed | None:
+    """Return the need of a job that waits for what only a person can give."""
+    if job.state.final or job.reason not in REMEDY_BY_WAIT:
         return None
+    at = job.pause.since or job.resumed_at or job.created_at
     evidence = quote(job.message, job.message_source)
+    return JobNeed(job.reason, at, f"{job.name} waits", evidence, REMEDY_BY_WAIT[job.reason])
+
+
+def describe_pause(job: Job, now: float) -> JobNeed | None:
+    """Return the need of a job whose pause has become long."""
     since = job.pause.since
-    if job.reason in REMEDY_BY_WAIT:
-        at = since or job.resumed_at or job.created_at
-        return JobNeed(job.reason, at, f"{job.name} waits", evidence, REMEDY_BY_WAIT[job.reason])
     if since is None or (job.pause.reported_at or 0.0) < since:
         return None
+    evidence = quote(job.message, job.message_source)
     what = f"{job.name} has made no progress for {format_duration(now - since)}"
     if job.state is JobState.RUNNING and job.unreachable_since is None:
         return JobNeed("pause", since, what, remedy=f"See `keepstep job stacks {job.id}`")
@@ -103,19 +114,16 @@ def describe_overdue_saves(job: Job) -> JobNeed | None:
     return JobNeed("unsaved", lag.overdue_since, what, lag.cause and quote(lag.cause), remedy)
 
 
-def describe_warning(job: Job, warning: JobEvent) -> JobNeed:
-    """Return the need of a job whose weights or resumes may be wrong."""
-    evidence = quote(warning.message, warning.source)
-    what = f"The results of {job.name} may be wrong"
-    return JobNeed(warning.reason, warning.at, what, evidence, "Check its script")
-
-
-def _holds(warning: JobEvent, job: Job) -> bool:
-    if warning.reason in CURED_BY:
-        # A rollback follows in the same generation. If it does not help, the job stops.
-        answered = {(one.attempt, one.generation) for one in job.protection.rollbacks}
-        return (warning.attempt, warning.generation) not in answered
-    return WARNINGS[warning.reason] is WarningScope.EVERY_RESUME
+def describe_warning(job: Job, warning: JobEvent) -> JobNeed | None:
+    """Return the need that a warning stands for. None if KeepStep has answered it by a rollback."""
+    # A rollback follows in the warning's generation. If it does not help, the job stops.
+    answered = {(one.attempt, one.generation) for one in job.protection.rollbacks}
+    if warning.reason in CURED_BY and (warning.attempt, warning.generation) in answered:
+        return None
+    is_slow = warning.reason == EventReason.SLOWDOWN
+    what = f"{job.name} is slow" if is_slow else f"The results of {job.name} may be wrong"
+    remedy = "Act only if it stays slow" if is_slow else "Check its script"
+    return JobNeed(warning.reason, warning.at, what, quote(warning.message, warning.source), remedy)
 
 
 def _describe_spending(job: Job, now: float) -> JobNeed | None:

@@ -8,7 +8,6 @@ from itertools import groupby
 
 from keepstep.common.formatting.units import format_duration, format_names
 from keepstep.protocol.protection import ProtectionLevel
-from keepstep.protocol.verification import Verification
 from orchestrator.jobs.model.entities import Job
 from orchestrator.jobs.model.states import JobState
 from workers.contract.messages import FollowUp, Incident
@@ -41,10 +40,6 @@ class JobOutage:
     @property
     def is_over(self) -> bool:
         return self.incidents[-1].recovered_at is not None
-
-    @property
-    def differs(self) -> bool:
-        return any(one.verification is Verification.DIFFERS for one in self.incidents)
 
 
 def list_outages(job: Job, incidents: Sequence[Incident]) -> list[JobOutage]:

@@ -18,7 +18,7 @@ from orchestrator.accounts.model.projects import Project
 from orchestrator.jobs.model.entities import Job, JobEvent
 from orchestrator.jobs.model.states import JobState
 from orchestrator.nodes.model.records import NodeEventRecord, NodeReason, NodeRecord
-from orchestrator.nodes.rules.advice import NodeAdvice
+from orchestrator.nodes.rules.advice import NodeAdvice, summarize_node
 from orchestrator.status.rules.job_needs import JobNeed, find_job_need, quote
 from orchestrator.status.rules.outages import JobOutage, describe_outages, list_outages
 from workers.contract.messages import Incident
@@ -68,11 +68,6 @@ def link_to(node: str | None, job_id: str | None) -> str:
     if node:
         return f"/nodes/{quote_path(node, safe='')}"
     return f"/jobs/{job_id}" if job_id else "/jobs"
-
-
-def describe_node(record: NodeRecord, advice: NodeAdvice) -> str:
-    """Return what a person must do about a node, or what KeepStep is doing."""
-    return " ".join(filter(None, (f"{record.name}:", advice.why, advice.remedy)))
 
 
 def sum_up(world: StatusInput, now: float) -> tuple[list[StatusItem], list[StatusItem]]:
@@ -131,7 +126,7 @@ def _report_node(
     if advice.needs_action or record.automatic:
         kind = record.problems[0].type if record.problems else advice.status
         at = advice.since
-        message = describe_node(record, advice)
+        message = summarize_node(record, advice)
     elif faults:
         kind = "returned"
         at = faults[0].at
@@ -177,7 +172,6 @@ def _list_job_needs(
     is_restoring = any(
         record.automatic and not advice.needs_action for record, advice in world.nodes
     )
-    differing = {outage.job.id: outage for outage in outages if outage.differs}
     retried = {job.parent for job in world.jobs}
     by_age = sorted(world.jobs, key=lambda job: job.created_at)
     resubmitted_at = {(job.project, job.user, job.name): job.created_at for job in by_age}
@@ -192,17 +186,9 @@ def _list_job_needs(
         if is_replaced or (waits_for_repair and job.stop is None and not job.state.final):
             continue
         need = find_job_need(job, world.warnings.get(job.id, ()), now)
-        if need is None and job.id in differing and job.state is not JobState.CANCELLED:
-            need = describe_difference(job, differing[job.id])
         if need:
             needs.append((job, need))
     return sorted(needs, key=lambda pair: (pair[0].state is JobState.RUNNING, -pair[1].at))
-
-
-def describe_difference(job: Job, outage: JobOutage) -> JobNeed:
-    what = f"{job.name} had another result when it repeated a step"
-    evidence = quote(outage.incidents[-1].verification_detail)
-    return JobNeed("differs", outage.at, what, evidence, "Check what its script saves")
 
 
 def _report_job(job: Job, need: JobNeed) -> StatusItem:
