@@ -64,6 +64,7 @@ class StatusService(ScopedService):
         jobs = [*{job.id: job for job in (*active, *ended)}.values()]
         views = self._nodes.stored()
         world = StatusInput(
+            since,
             nodes=[(view.record, view.advice) for view in views],
             node_faults=self._store.nodes.list_faults(since),
             alarms=self._nodes.raised_alarms(),

@@ -93,5 +93,5 @@ def test_checkpoints_that_stop_send_a_notification(tmp_path: Path, allow: Allow,
             await local.until(is_reported, WAIT_S)
 
     asyncio.run(story())
-    assert "but its checkpoints are overdue" in build_job_notifications(step)[0].text
+    assert build_job_notifications(step)[0].event == "SavingOverdue"
     assert re.search(r"Last error: step \d+: ", step.events[-1].message)

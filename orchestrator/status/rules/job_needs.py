@@ -19,7 +19,7 @@ MAX_QUOTE_CHARS = 240
 REMEDY_BY_WAIT: dict[str, str] = {
     Reason.WAITING_FOR_NODES: "Add or return suitable nodes, or cancel it",
     Reason.STORAGE_UNAVAILABLE: "Repair the storage, and it continues by itself",
-    Reason.NEEDS_ACTION: "",
+    Reason.NEEDS_ACTION: "It continues once you have fixed the cause",
 }
 
 

@@ -49,10 +49,11 @@ class StatusItem:
 class StatusInput:
     """All that the reader may see. Mappings are by job id.
 
-    ``jobs``: those that are active, or have ended recently. ``node_faults``: the events with which
+    ``jobs``: those that are active, or have ended after ``since``. ``node_faults``: the events with which
     nodes recently went out of service, oldest first.
     """
 
+    since: float
     nodes: Sequence[tuple[NodeRecord, NodeAdvice]] = ()
     node_faults: Sequence[NodeEventRecord] = ()
     alarms: Sequence[tuple[str, str, float]] = ()
@@ -94,19 +95,16 @@ def sum_up(world: StatusInput, now: float) -> tuple[list[StatusItem], list[Statu
         if reason != NodeReason.NO_NODE_LEFT
     ]
     job_needs = _list_job_needs(world, outages, now)
-    halted = {job.id for job, _ in job_needs if job.state in (JobState.FAILED, JobState.SUSPENDED)}
     needing = {job.id for job, _ in job_needs}
-    last_cause = {outage.job.id: outage.cause.cause for outage in outages}
-    # A job's own item has the failures that have stopped it.
-    others = [
-        outage
-        for group in by_node.values()
-        for outage in group
-        if outage.is_over or outage.job.id not in needing
-        if outage.job.id not in halted or outage.cause.cause != last_cause[outage.job.id]
-    ]
-    for alike in group_by(others, lambda outage: (outage.job.id, outage.cause.cause)).values():
-        handled.append(_report_outages(alike, world, now))
+    stopped_by = {
+        (outage.job.id, outage.cause.cause)
+        for outage in outages
+        if not outage.is_over and (outage.job.id in needing or outage.job.state is JobState.FAILED)
+    }
+    others = (outage for group in by_node.values() for outage in group)
+    for key, alike in group_by(others, lambda outage: (outage.job.id, outage.cause.cause)).items():
+        if key not in stopped_by:  # the job's own item says that
+            handled.append(_report_outages(alike, world, now))
     needs = [*alarms, *needs, *(_report_job(*pair) for pair in job_needs)]
     needs += _report_spending(world.projects, now)
     return _fold(needs), _fold(sorted(handled, key=lambda item: -item.at))
@@ -185,7 +183,8 @@ def _list_job_needs(
         )
         if is_replaced or (waits_for_repair and job.stop is None and not job.state.final):
             continue
-        need = find_job_need(job, world.warnings.get(job.id, ()), now)
+        warnings = [one for one in world.warnings.get(job.id, ()) if one.at > world.since]
+        need = find_job_need(job, warnings, now)
         if need:
             needs.append((job, need))
     return sorted(needs, key=lambda pair: (pair[0].state is JobState.RUNNING, -pair[1].at))

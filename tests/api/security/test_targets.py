@@ -24,8 +24,6 @@ from keepstep.client import ApiError
 from orchestrator.database.vault import FernetVault
 from orchestrator.jobs.model.states import JobState
 from orchestrator.jobs.rules.lifecycle.decision import JobDecision
-from orchestrator.nodes.model.records import NodeEventRecord
-from orchestrator.nodes.rules.plan import NodePlan
 from orchestrator.notifications.service import targets
 from orchestrator.notifications.service.dispatcher import NotificationDispatcher
 from orchestrator.notifications.service.targets import TargetService
@@ -33,6 +31,7 @@ from tests.api.cli.calls import keepstep
 from tests.api.conftest import Running
 from tests.api.monitoring import Receiver, receiving
 from tests.api.security.conftest import Team
+from tests.orchestrator.nodes.fleet import ask_about
 from tests.simulation.clock import SimClock
 
 
@@ -99,14 +98,14 @@ def test_a_storm_sends_one_message_per_minute(post: Post) -> None:
     Client().add_target("hook", "*", f"http://{post.place}")
     control, names = post.server.control, [f"gpu-{number}" for number in range(30)]
     for name in names:
-        control.store.nodes.save(NodePlan(events=[NodeEventRecord(name, post.clock.now(), "NodeLost", "it left")]), None)
+        control.store.nodes.save(ask_about(name, at=post.clock.now()), None)
         post.deliver(1)
     post.restart(control.services.targets._vault)
     assert post.deliver()["hook"]["waiting"] == 29
     assert post.deliver(60)["hook"]["waiting"] == 0
     assert [[item["node"] for item in message["items"]] for message in post.receiver.received] == [names[:1], names[1:]]
     lines = post.receiver.received[1]["text"].splitlines()
-    assert (lines[0], lines[-1], len(lines)) == ("29 NodeLost", "And 19 more.", 12)
+    assert (lines[0], lines[-1], len(lines)) == ("29 NodeNeedsAction", "And 19 more.", 12)
 
 
 def test_a_user_hears_only_about_their_own_jobs(post: Post, team: Team) -> None:
@@ -117,7 +116,7 @@ def test_a_user_hears_only_about_their_own_jobs(post: Post, team: Team) -> None:
     own.set_job_state(JobState.FAILED, "UserError", "")
     control.store.save_update(own.build_update(), control.lease.require())
     post.fail()
-    control.store.nodes.save(NodePlan(events=[NodeEventRecord("gpu-1", post.clock.now(), "NodeLost", "it left")]), None)
+    control.store.nodes.save(ask_about("gpu-1", at=post.clock.now()), None)
     post.deliver()
     assert [item["job_id"] for message in post.receiver.received for item in message["items"]] == [own.job.id]
 
@@ -219,7 +218,7 @@ def test_bad_targets_are_refused_without_their_url(post: Post, monkeypatch: pyte
     assert refusal(name="webhook_url").startswith("bad_target name:")
     assert refusal(project="nowhere").startswith("project_not_found project:")
     assert "JobFailed" in refusal(events=["Failed"])
-    assert refusal(events=["NoNodeLeft"]).startswith("bad_target events:")
+    assert refusal(events=["BreakerTripped"]).startswith("bad_target events:")
     monkeypatch.setitem(sys.modules, "apprise", None)
     assert "pip install 'keepstep[notices]'" in refusal(url="mmost://example.com/hush")
 

@@ -81,7 +81,7 @@ def test_xid_79_drains_a_node_although_the_server_keeps_dying(site: Server, rece
     assert story[-4:] == ["NodeDraining", "Cleared", "CheckEnded", "NodeUncordoned"]
     wait_for(
         "the webhook",
-        lambda: {"NodeDraining", "NodeUncordoned"} <= {n["event"] for m in receiver.received for n in m["items"] if n["node"] == name},
+        lambda: {n["event"] for m in receiver.received for n in m["items"] if n["node"] == name} == {"NodeNeedsAction"},
         90,  # one message per minute
     )
 

@@ -11,6 +11,7 @@ from orchestrator.nodes.model.records import ClusterAlarms, NodeChange, NodeEven
 from orchestrator.nodes.rules.advice import NodeAdvice, explain_node
 from orchestrator.nodes.rules.plan import NodePlan, NodePlanInput, plan_nodes
 from orchestrator.nodes.rules.tenants import Tenant
+from orchestrator.notifications.rules.messages import build_node_notifications
 from tests.orchestrator.make import NOW, node
 from workers.contract.health import CheckResult, CheckStatus, Condition, ConditionStatus, HealthAction, HealthReport, Severity
 from workers.contract.messages import FailureClass, FollowUp, Incident
@@ -43,6 +44,7 @@ class Fleet:
         self.reports = dict.fromkeys(self.nodes, HealthReport((), "", NOW))
         self.records: dict[str, NodeRecord] = {}
         self.events: list[NodeEventRecord] = []
+        self.notified: list[str | None] = []
         self.incidents: list[Incident] = []
         self.jobs: list[Job] = []
         self.look()
@@ -78,6 +80,7 @@ class Fleet:
         self.records = {name: record for name, record in self.records.items() if record not in plan.forget}
         self.alarms = replace(self.alarms, **plan.alarms)
         self.events += plan.all_events
+        self.notified += [notification.node for notification in build_node_notifications(plan)]
         return plan
 
     def report(self, *conditions: Condition, name: str = "n0", settled: bool = True) -> None:
@@ -97,3 +100,11 @@ class Fleet:
         self.records["n0"] = change.record
         self.events += change.events
         self.look()
+
+
+def ask_about(*names: str, at: float = NOW) -> NodePlan:
+    """Return a plan in which these new nodes need a person."""
+    changes = [NodeChange(NodeRecord(name, node(name), at), at) for name in names]
+    for change in changes:
+        change.request = f"Reboot {change.record.name}."
+    return NodePlan(changes)

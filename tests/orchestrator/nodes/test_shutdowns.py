@@ -10,7 +10,6 @@ from keepstep.protocol.reasons import Reason
 from orchestrator.jobs.model.entities import ClusterView
 from orchestrator.nodes.model.node import DesiredNodeState, NodeState
 from orchestrator.nodes.rules.availability import apply_cordons, name_closed_nodes
-from orchestrator.notifications.rules.messages import build_node_notifications
 from orchestrator.scheduling.model.outcomes import WaitExplanation
 from orchestrator.scheduling.model.workloads import SchedulerConfig
 from orchestrator.scheduling.rules.requests import build_waiting_request
@@ -30,7 +29,7 @@ def test_restarts_are_not_losses_whatever_the_server_sees_of_them(seen: tuple[No
         fleet.nodes["n0"] = replace(old, id=f"start{start}", stopped_ids=(old.id,))
         fleet.look()
     assert fleet.reasons == ["NodeShutdown", "NodeJoined"] * 4
-    assert (fleet.advice.status, fleet.n0.losses, fleet.n0.conditions, build_node_notifications(fleet.events)) == ("healthy", (), [], [])
+    assert (fleet.advice.status, fleet.n0.losses, fleet.n0.conditions, fleet.notified) == ("healthy", (), [], [])
     fleet.nodes["n0"] = replace(fleet.nodes["n0"], state=NodeState.UNREACHABLE)
     fleet.look()
     assert fleet.reasons[-1] == "NodeLost"

@@ -83,7 +83,7 @@ def test_the_plan_watches_pauses() -> None:
         world = ClusterView((job,), {job.id: attempt()}, {(job.id, 1): seen(GroupPhase.RECOVERING)}, (node("n1"),))
         (step,) = plan_jobs(world, now, ROOTS).updates
         job = step.job
-    assert "no progress for 10 min. The job is RECOVERING" in build_job_notifications(step)[0].text
+    assert "no progress for 10 min" in build_job_notifications(step)[0].text
 
 
 @pytest.mark.parametrize(

@@ -24,7 +24,7 @@ from tests.api.cli.calls import in_terminal, keepstep
 from tests.api.conftest import Running
 from tests.api.monitoring import Receiver, scrape
 from tests.api.monitoring import receiver as receiver  # a fixture
-from tests.orchestrator.nodes.fleet import fault
+from tests.orchestrator.nodes.fleet import ask_about, fault
 from tests.simulation.clock import Dice, SimClock
 from tests.simulation.cluster import SimCluster
 from workers.contract.health import HealthReport
@@ -109,7 +109,7 @@ def test_the_webhook_misses_nothing(server: Running, cluster: SimCluster, receiv
     caplog.set_level(logging.INFO)
     control, url = server.control, f"http://127.0.0.1:{receiver.server_port}/top-secret"
     clock = SimClock(control.clock.now())
-    targets = TargetService(control.store.outbox, control.services.targets._vault, clock, url)
+    targets = TargetService(control.store.outbox, control.services.targets._vault, clock, url, "https://head/")
     targets.save_setting()
     sicken(server, cluster)
     cluster.down.add("node1")
@@ -127,12 +127,13 @@ def test_the_webhook_misses_nothing(server: Running, cluster: SimCluster, receiv
     refused, accepted = receiver.received
     assert refused == accepted
     assert accepted.keys() >= {"id", "at", "event", "node", "job_id", "text"}
-    assert [item["event"] for item in accepted["items"]] == ["NodeDraining", "NodeLost", "NoNodeLeft", "ResumeDiffers", "JobFailed"]
-    *_, warning, end = accepted["text"].splitlines()
-    assert warning.startswith('Job &lt;!channel&gt; reports: "`loss` went from 1 to 5". See ')
-    assert end == f"Job &lt;!channel&gt; failed with the reason UserError. See `keepstep get {failing.job.id}`."
+    assert [item["event"] for item in accepted["items"]] == ["NodeNeedsAction", "NodeNeedsAction", "ResumeDiffers", "JobFailed"]
+    _, fault_line, _, warning, end = accepted["text"].splitlines()
+    assert fault_line.endswith(" https://head/nodes/node0")
+    assert warning.startswith("The results of &lt;!channel&gt; may be wrong: ")
+    assert end.endswith(f"`keepstep retry {failing.job.id}`. https://head/jobs/{failing.job.id}")
     assert "top-secret" not in caplog.text
-    Client().cordon("node0", "new fan")
+    control.store.nodes.save(ask_about("gpu-9", at=clock.now()), None)
     receiver.status = 400
     wait(courier.once())
     assert [(target["name"], target["waiting"], target["dropped"]) for target in Client().targets()] == [("webhook_url", 0, 1)]

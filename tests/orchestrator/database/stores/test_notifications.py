@@ -14,12 +14,12 @@ from orchestrator.errors import VersionConflictError
 from orchestrator.jobs.model.states import JobState
 from orchestrator.jobs.rules.lifecycle.decision import JobDecision
 from orchestrator.jobs.store.sql_store import SqlStore
-from orchestrator.nodes.model.records import DAY, NodeEventRecord
-from orchestrator.nodes.rules.plan import NodePlan
+from orchestrator.nodes.model.records import DAY
 from orchestrator.notifications.rules.messages import Notification
 from orchestrator.notifications.rules.targets import NotificationTarget
 from orchestrator.notifications.store import add_notifications
 from tests.orchestrator.database.values import FENCE, T0, full_step, new_job, submitted
+from tests.orchestrator.nodes.fleet import ask_about
 from workers.contract.messages import NodePlace
 
 
@@ -49,18 +49,29 @@ def test_a_notification_is_saved_with_its_cause(store: SqlStore, open_store: Cal
     assert received(open_store()) == {"a": ["JobFailed"]}
 
 
-def test_a_node_concerns_the_projects_that_used_it(store: SqlStore) -> None:
+@pytest.fixture
+def used_nodes(store: SqlStore) -> None:
+    """A job of the project `ran` has used gpu-01, and has failed on gpu-07."""
     add_targets(store, "*", "ran", "idle")
     job = new_job(project="ran")
-    step = full_step(store.add_job(job, submitted(job), None, "")[0])  # its incident blames gpu-07
+    step = full_step(store.add_job(job, submitted(job), None, "")[0])
     store.save_update(replace(step, attempt=replace(step.attempt, nodes=(NodePlace(0, "ab12", "gpu-01"),))), FENCE)
 
-    def lose(at: float) -> dict[str, list[str]]:
-        store.nodes.save(NodePlan(events=[NodeEventRecord(name, at, "NodeLost", "") for name in ("gpu-01", "gpu-02", "gpu-07")]), FENCE)
-        return received(store)
 
-    assert lose(T0 + 60) == {"*": ["gpu-01", "gpu-02", "gpu-07"], "ran": ["gpu-01", "gpu-07"]}
-    assert lose(T0 + 2 * DAY).keys() == {"*"}
+@pytest.mark.usefixtures("used_nodes")
+@pytest.mark.parametrize(("at", "also"), [(T0 + 60, {"ran": ["gpu-01", "gpu-07"]}), (T0 + DAY, {})])
+def test_a_node_concerns_the_projects_that_have_just_used_it(store: SqlStore, at: float, also: dict[str, list[str]]) -> None:
+    store.nodes.save(ask_about("gpu-01", "gpu-02", "gpu-07", at=at), FENCE)
+    assert received(store) == {"*": ["gpu-01", "gpu-02", "gpu-07"]} | also
+
+
+@pytest.mark.usefixtures("used_nodes")
+def test_a_target_learns_only_the_names_of_its_own_jobs(store: SqlStore) -> None:
+    other = replace(new_job(2, project="idle"), name="secret")
+    store.save_update(replace(full_step(store.add_job(other, submitted(other), None, "")[0]), checkpoints=()), FENCE)
+    store.nodes.save(ask_about("gpu-07", at=T0 + 60), FENCE)
+    texts = {target.name: store.outbox.pending(target)[0].text for target in store.outbox.targets()}
+    assert {name: "secret" in text for name, text in texts.items()} == {"*": True, "idle": True, "ran": False}
 
 
 def test_a_project_takes_its_targets_along(store: SqlStore, engine: Engine) -> None:

@@ -77,7 +77,7 @@ def test_episodes(facts: dict[str, Any], event_steps: list[int]) -> None:
 def test_the_owner_learns_the_risk_and_the_end() -> None:
     begun, ended = train(stored=stops(100, 700))
     (notification,) = build_job_notifications(begun)
-    assert "its checkpoints are overdue. If the nodes lose their memory, it repeats 220 steps" in notification.text
+    assert "no checkpoint for 220 steps" in notification.text
     assert [select_job_warnings(each.job, begun.events)[0].message.startswith("This is over") for each in (begun, ended)] == [False, True]
     assert build_job_notifications(ended) == []
     assert "SavingOverdue" not in EVENT_REASONS  # a job cannot forge it

@@ -42,7 +42,7 @@ def test_a_job_pauses_once_for_each_resume_that_its_user_did_not_ask_for(sqlite_
     assert differ(restarts=1) is JobState.SUSPENDED
     assert "a repeated step had another result" in place.service.job(job_id).message
     (notification,) = sqlite_store._rows(select(OUTBOX).filter_by(event="ResumeDiffers"))
-    assert 'is being suspended. It reports: "optimizer differs"' in notification.text
+    assert 'may be wrong: "optimizer differs"' in notification.text
     place.service.resume(job_id)
     place.look(15)
     assert [differ(restarts=0), differ(restarts=1)] == [JobState.RUNNING, JobState.SUSPENDED]
