@@ -53,7 +53,7 @@ def keep_size(obstacle: SizeObstacle) -> None:
         raise StateError(f"KeepStep: this training needs all of the job's nodes. {why}")
     if config.node_counts and config.position.rank == 0:
         text = f"This job will wait for a lost node instead of shrinking. {why}"
-        leave_warning(EventReason.RESIZE_REFUSED, text, key=why)
+        leave_warning(EventReason.MISCONFIGURED, text, key=why)
 
 
 def check_shrinking(framework: str, obstacles: Mapping[SizeObstacle, object]) -> bool:

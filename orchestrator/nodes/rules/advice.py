@@ -259,7 +259,9 @@ def _say_how_to_empty(record: NodeRecord) -> str:
 
 def summarize_node(record: NodeRecord, advice: NodeAdvice) -> str:
     """Return what a person must do about a node, or else what KeepStep is doing."""
-    return " ".join(filter(None, (f"{record.name}:", advice.why, advice.remedy)))
+    if advice.headline:
+        return " ".join(filter(None, (advice.headline, advice.remedy)))
+    return " ".join(filter(None, (f"{record.name}:", advice.why, advice.next_step)))
 
 
 def _say_when_checked(record: NodeRecord, busy: bool, now: float) -> str:

@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 from orchestrator.nodes.model.records import ClusterAlarms, NodeChange
+from orchestrator.nodes.model.repairs import RepairState
 from orchestrator.nodes.rules.advice import explain_node, summarize_node
 
 RESTART_S = 600.0  # for a node to return after its own shutdown, or after that of the cluster
 
 
 def escalate_node(change: NodeChange, is_busy: bool, alarms: ClusterAlarms) -> None:
-    """Set ``change.request`` if the node needs a person for the first time since it was well."""
+    """Set ``change.request`` if the node needs a person for the first time since it was well.
+
+    A repair that was blocked and then fails asks again.
+    """
     record = change.record
     is_in_service = record.reachable and record.automatic is None
     has_trouble = not is_in_service or record.server_conditions or record.monitor_conditions
@@ -24,5 +28,5 @@ def escalate_node(change: NodeChange, is_busy: bool, alarms: ClusterAlarms) -> N
     if advice.needs_action and not record.is_escalated and not is_restarting:
         change.set(is_escalated=True)
         change.request = summarize_node(record, advice)
-    elif is_in_service and not advice.needs_action:
+    elif (is_in_service and not advice.needs_action) or record.repair_state is RepairState.RUNNING:
         change.set(is_escalated=False)

@@ -49,8 +49,8 @@ class StatusItem:
 class StatusInput:
     """All that the reader may see. Mappings are by job id.
 
-    ``jobs``: those that are active, or have ended after ``since``. ``node_faults``: the events with which
-    nodes recently went out of service, oldest first.
+    ``jobs``: those that are active, or have ended after ``since``. ``node_faults``: the events with
+    which nodes recently went out of service, oldest first.
     """
 
     since: float

@@ -104,7 +104,7 @@ def test_a_training_that_would_differ_keeps_its_size(job: ShrinkingJob, args: st
     job.node_counts = node_counts
     job.run(f"{args} samples:24 epochs:1", node_counts[0])
     assert not job.is_elastic()
-    assert note_texts(job.shm, "ResizeRefused").count(remedy) == 1
+    assert note_texts(job.shm, "Misconfigured").count(remedy) == 1
 
 
 @exhaustive
