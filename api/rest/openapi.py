@@ -21,6 +21,7 @@ from keepstep.protocol.verification import Verification
 from orchestrator.accounts.model.permissions import UserRole
 from orchestrator.jobs.model.states import AttemptState, JobState
 from orchestrator.nodes.model.node import DesiredNodeState, NodeState
+from orchestrator.nodes.model.repairs import RepairState
 from orchestrator.nodes.rules.advice import NodeStatus
 from workers.contract.health import CheckLevel, CheckStatus, ConditionStatus, HealthAction, Severity
 from workers.contract.messages import FailureClass, Outcome, RankState
@@ -35,6 +36,7 @@ ENUMS = (
     JobState,
     NodeState,
     NodeStatus,
+    RepairState,
     Outcome,
     ProtectionLevel,
     RankPhase,

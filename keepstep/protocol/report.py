@@ -68,7 +68,7 @@ class ErrorReport:
     @property
     def summary(self) -> str:
         first_line = next(iter(self.message.strip().splitlines()), "")
-        quoted = quote_job_text(f"{self.type}: {first_line[:300]}")
+        quoted = quote_job_text(f"{self.type}: {first_line[:300]}".removesuffix(": "))
         return f"{quoted} ({self.place})"
 
 

@@ -157,7 +157,10 @@ class Node(TypedDict):
     """The health checks that cannot work on this node, each as "what: why"."""
     commands: list[str]
     """Which of `KEEPSTEP_REPAIR_COMMAND` and `KEEPSTEP_CHECK_COMMAND` are set on this node."""
-    repair: Literal["waiting", "blocked", "evacuating", "running", "verifying", "failed"] | None
+    repair: (
+        Literal["waiting", "blocked", "evacuating", "running", "verifying", "succeeded", "failed"]
+        | None
+    )
     """The state of its automatic repair. `blocked` and `failed` need a person."""
     pending_check: CheckLevel | None
     """The check that is due or running."""

@@ -93,7 +93,7 @@ def test_the_most_telling_part_of_a_message_counts(message: str, expected: tuple
 @pytest.mark.parametrize(
     ("name", "code", "expected", "waited", "words"),
     [
-        ("ecc", -6, HARDWARE, False, f"rank 1 failed with {ECC}"),
+        ("ecc", -6, HARDWARE, False, f'rank 1 failed with "{ECC}"'),
         ("assert", -6, USER, False, "CUDA error: device-side assert triggered"),
         ("lost-peer", -6, UNKNOWN, True, "remote process exited"),
         ("timeout", 134, UNKNOWN, True, "collective operation timeout"),

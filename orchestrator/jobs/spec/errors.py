@@ -187,7 +187,7 @@ def _find_longer_names(name: str, section: type[BaseModel]) -> list[str]:
 def describe_field_error(item: Any, allowed: str | None) -> str:
     """Describe one item of pydantic's errors: what is wrong, the given value, and what is allowed.
 
-    ``allowed``: the description of the field, whose first sentence states its limit.
+    ``allowed``: the description of the field. Its first sentence and those with numbers are shown.
     """
     what = TEXT_BY_ERROR_TYPE.get(item["type"], item["msg"])
     # Never repeat a secret.
@@ -196,7 +196,9 @@ def describe_field_error(item: Any, allowed: str | None) -> str:
     if item["type"] in ("literal_error", "enum"):
         return f"{what}{given}{_suggest_value(item)}"
     if allowed and item["type"] != "string_pattern_mismatch":
-        allowed = allowed.split(". ")[0].removesuffix(".") + "."
+        first, *others = allowed.removesuffix(".").split(". ")
+        limits = [sentence for sentence in others if re.search(r"\d", sentence)]
+        allowed = ". ".join([first, *limits]) + "."
     return f"{what}{given}" + (f". Allowed: {allowed}" if allowed else "")
 
 

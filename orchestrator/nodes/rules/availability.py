@@ -180,17 +180,16 @@ def name_closed_nodes(
         return _describe_closed_nodes(suitable, cluster)
 
     @cache
-    def count_checked(requirements: NodeRequirements) -> int:
-        open_nodes = (node for node in closed if node.desired is DesiredNodeState.SCHEDULABLE)
-        return sum(_is_suitable(node, requirements) for node in open_nodes)
+    def are_all_in_check(requirements: NodeRequirements) -> bool:
+        suitable = {node.id for node in cluster.nodes or () if _is_suitable(node, requirements)}
+        return bool(suitable) and suitable <= cluster.nodes_in_check
 
     explained = dict(answers)
     for request in requests:
         answer = answers.get(request.id)
         if isinstance(answer, WaitExplanation):
             message = describe_closed(request.requirements) + answer.message
-            lacks_room = answer.reason == Reason.WAITING_FOR_ROOM and answer.claim is None
-            if lacks_room and count_checked(request.requirements) >= request.min_nodes:
+            if answer.reason == Reason.WAITING_FOR_ROOM and are_all_in_check(request.requirements):
                 message = "waiting for the nodes' health check"
             explained[request.id] = answer._replace(message=message)
     return explained

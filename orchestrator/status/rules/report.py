@@ -19,6 +19,7 @@ from orchestrator.jobs.model.entities import Job, JobEvent
 from orchestrator.jobs.model.states import JobState
 from orchestrator.nodes.model.records import NodeEventRecord, NodeReason, NodeRecord
 from orchestrator.nodes.rules.advice import NodeAdvice, summarize_node
+from orchestrator.nodes.rules.repairs import choose_remedy
 from orchestrator.status.rules.job_needs import JobNeed, find_job_need, quote
 from orchestrator.status.rules.outages import JobOutage, describe_outages, list_outages
 from workers.contract.messages import Incident
@@ -122,7 +123,7 @@ def _report_node(
 ) -> StatusItem | None:
     """Return the item of a node that needs a person, is being restored, or has had faults."""
     if advice.needs_action or record.automatic:
-        kind = record.problems[0].type if record.problems else advice.status
+        kind = f"{advice.status} {choose_remedy(record)} {record.repair_state}"
         at = advice.since
         message = summarize_node(record, advice)
     elif faults:

@@ -166,7 +166,7 @@ def test_a_delete_by_label_needs_all_jobs_to_have_ended(server: Running) -> None
 
 @pytest.mark.parametrize("verb", ["wait", "cancel", "job delete"])
 @pytest.mark.parametrize(
-    ("arguments", "words"), [((), "either one job"), (("a", *LABEL), "either one job"), (LABEL, "no job has sweep=tune")]
+    ("arguments", "words"), [((), "either name the job"), (("a", *LABEL), "either name the job"), (LABEL, "no job has sweep=tune")]
 )
 def test_refusals(server: Running, verb: str, arguments: tuple[str, ...], words: str) -> None:
     done = keepstep(*verb.split(), *arguments)

@@ -116,7 +116,7 @@ def test_json_needs_no_content_type(server: Running) -> None:
 PARAMETERS = [
     ("jobs?limit=9223372036854775808", "limit", "1 to 200"),
     ("jobs?limit=1e3", "limit", "must be a whole number"),
-    ("jobs?state=%00", "state", "PENDING, STARTING"),
+    ("jobs?state=%00", "state", "'PENDING', 'STARTING'"),
     ("jobs?label=%00=x", "label", "name=value"),
     ("jobs?label=a=%00", "label", "name=value"),
     (f"jobs?label=a={LONG * 2}", "label", "264 characters"),

@@ -56,7 +56,7 @@ def test_a_job_that_no_node_can_run_says_so_and_starts_when_one_joins(server: Ru
     cluster.labels["node2"] = {"gpu_type": "B200"}
     see_nodes(server, cluster)
     server.control.reconciler.once()
-    assert Client().get(submitted.stdout.strip())["message"] == "starting attempt 1 on node2"
+    assert Client().get(submitted.stdout.strip())["message"] == "starting on node2"
     assert keepstep("node", "cordon", "node2", "-r", "new fan").returncode == 0
     assert server.submit(resources=resources)["reason"] == "Queued"  # a cordon is temporary
 

@@ -51,11 +51,11 @@ def test_frequent_node(nodes: str, changes: dict[str, Any], found: object) -> No
     ("changes", "ended", "unreachable", "word"),
     [
         ({}, False, False, "Training"),
-        ({}, True, False, "Cancelled"),
+        ({}, True, False, "Stopped"),
         ({}, False, True, "Unreachable"),
         ({"reports_steps": False}, False, False, "Running"),
         ({"signal": 9}, True, False, "Signal 9"),
-        ({"signal": 9, "signaled_by_us": True}, True, False, "Cancelled"),
+        ({"signal": 9, "signaled_by_us": True}, True, False, "Stopped"),
         ({"exit_code": 0}, True, False, "Done"),
     ],
 )

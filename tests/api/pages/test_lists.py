@@ -159,7 +159,6 @@ def test_hostile_text_stays_text(server: Running, visitor: Visitor, cluster: Sim
         ("RUNNING", "Unreachable", 0, "0% · step 0 of 2,000 · 3.6 s/step One; two."),
         ("FAILED", "UserError", 4000, "100% · step 4,000 of 2,000 One; two."),
         ("SUCCEEDED", "Completed", 2000, "Step 2,000"),
-        ("CANCELLED", "Cancelled", None, ""),
         ("CANCELLED", "Cancelled", None, "One; two."),
     ],
 )

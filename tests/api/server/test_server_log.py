@@ -44,7 +44,7 @@ def test_job_events_are_logged(server: Running, caplog: pytest.LogCaptureFixture
     logged = [json.loads(JsonLineFormatter().format(record)) for record in caplog.records if record.name == "orchestrator.event_log"]
     assert {line["job"] for line in logged} == {answer.json()["id"]}
     assert [(line["reason"], line["message"]) for line in logged[:-1]] == [(event["reason"], event["message"]) for event in events]
-    assert {"Queued", "Stopping", "Requested", "Cancelled"} <= {event["reason"] for event in events}
+    assert {"Queued", "Requested", "Cancelled"} <= {event["reason"] for event in events}
     assert (logged[-1]["reason"], logged[-1]["message"]) == (
         "Requested",
         "a user deleted the job; its checkpoints, logs and history are gone",

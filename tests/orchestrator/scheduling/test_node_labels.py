@@ -131,13 +131,13 @@ def test_a_job_starts_exactly_if_some_set_of_nodes_suits_it() -> None:
 
 
 MESSAGES: list[tuple[Job, str]] = [
-    (want(gpu_type="B200"), "of memory, GPU type B200; no node matches; GPU types: A100 (1 node), H100 (2 nodes); position 1"),
-    (want(nodes=3, gpu_type="H100"), "; only 2 nodes match; GPU types: A100 (1 node), H100 (2 nodes); "),
+    (want(gpu_type="B200"), "of memory, GPU type B200; no node matches; GPU types: A100 (1 node), H100 (2 nodes)"),
+    (want(nodes=3, gpu_type="H100"), "; only 2 nodes match; GPU types: A100 (1 node), H100 (2 nodes)"),
     (want(nodes=3), "only 2 nodes are suitable with the same GPU type; GPU types: A100 (1 node), H100 (2 nodes); to mix GPU types, list"),
     (want(gpu_type="H100", gpus_per_node=8), "no matching node is large enough, even when idle; the largest has 2 CPUs, 1 GPU"),
     (want(gpu_type="A100"), "the emptiest matching node has only 2 CPUs, 0 GPUs"),
-    (want(gpus_per_node=0, node_labels={"rack": "c"}), "label rack=c; no node matches; values of rack: a (2 nodes), b (1 node); "),
-    (want(gpus_per_node=0, same_label="zone"), "the same zone; no node matches; no node has the label zone; labels: rack; "),
+    (want(gpus_per_node=0, node_labels={"rack": "c"}), "label rack=c; no node matches; values of rack: a (2 nodes), b (1 node)"),
+    (want(gpus_per_node=0, same_label="zone"), "the same zone; no node matches; no node has the label zone; labels: rack"),
     (want(nodes=2, gpus_per_node=1, gpu_type=["A100", "H100"], same_label="rack"), "only 1 matching node has enough free with the same"),
 ]
 

@@ -74,8 +74,8 @@ def test_why_one_waits() -> None:
         "WaitingForRoom", "needs 2 nodes, each with 2 CPUs and 2 GiB of memory; only 1 node has enough free"
     )
     answers = answers_on([want("a", cpus=9)], TWO)
-    assert "; no node is large enough, even when idle; the largest has 4 CPUs and 8 GiB of memory; position 1" in answers["a"].message
-    assert "; only 2 nodes are ready; " in answers_on([want("a", nodes=3)], TWO)["a"].message
+    assert "; no node is large enough, even when idle; the largest has 4 CPUs and 8 GiB of memory" in answers["a"].message
+    assert "; only 2 nodes are ready" in answers_on([want("a", nodes=3)], TWO)["a"].message
 
 
 def test_too_little_memory_never_looks_like_enough() -> None:

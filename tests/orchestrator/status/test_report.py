@@ -15,7 +15,7 @@ from orchestrator.jobs.model.states import JobState
 from orchestrator.jobs.model.stops import Stop, StopCause
 from orchestrator.nodes.model.node import NodeState
 from orchestrator.nodes.rules.advice import explain_node
-from orchestrator.status.rules.report import MAX_ITEMS, StatusInput, StatusItem, sum_up
+from orchestrator.status.rules.report import StatusInput, StatusItem, sum_up
 from tests.orchestrator import make
 from tests.orchestrator.make import NOW
 from tests.orchestrator.nodes.fleet import PASSED, Fleet, failure, fatal_fault
@@ -168,7 +168,7 @@ def test_a_bad_night_of_a_large_cluster_stays_one_screen() -> None:
     jobs = [job(f"j{n}", **(FAILED if n < 500 else {})) for n in range(1000)]
     incidents = [crash(f"j{n}", cause=("signal", "hang", "network")[n % 3]) for n in range(500, 1000)]
     needs, handled = report(fleet, jobs=jobs, incidents=incidents)
-    assert (len(needs), len(handled)) == (MAX_ITEMS, 3)
+    assert (len(needs), len(handled)) == (2, 3)
     assert max(len(item.message) for item in (*needs, *handled)) < 400
     assert len({node for item in needs for node in item.nodes}) == 40
     assert any("failed" in item.message for item in needs)

@@ -118,7 +118,7 @@ def test_files_that_storage_cannot_check_are_not_the_scripts_fault() -> None:
     assert short(decide_group(before, seen, NOW + FILES_S))[2] == "LookingForFiles"
     decision = decide_group(before, seen, NOW + FILES_S + 1)
     (incident,) = decision.group.history.incidents
-    assert (incident.kind, incident.cause) == (FailureClass.INFRASTRUCTURE, "files_unseen")
+    assert (incident.kind, incident.cause) == (FailureClass.INFRASTRUCTURE, "storage_unavailable")
     assert "whether success.files exist: out.pt" in incident.message
 
 

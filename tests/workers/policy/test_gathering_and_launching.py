@@ -266,7 +266,7 @@ def test_a_recovery_that_ends_an_agent_each_time_is_given_up(state: State) -> No
 def test_an_end_before_the_ranks_run_is_immediate(state: State) -> None:
     decision = decide_group(group(state, restore=STORAGE_30), look(status(0), status(1, rank(1)), end_request=END), NOW)
     assert short(decision) == (Stopping, STOP, "StoppingRanks")
-    assert (decision.group.ending.outcome, decision.group.ending.reason, said(decision)) == (Outcome.STOPPED, "Cancelled", ["Stopping"])
+    assert (decision.group.ending.outcome, decision.group.ending.reason, said(decision)) == (Outcome.STOPPED, "Cancelled", [])
 
 
 @pytest.mark.parametrize(

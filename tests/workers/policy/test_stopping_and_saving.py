@@ -194,7 +194,7 @@ def test_grace(
         "sent SIGKILL" in e.message for e in decision.group.event_log.events if e.reason == "Stopping" and "grace period" in e.message
     ]
     by_themselves = all(r.ended_at is not None for a in seen.agents if a.status for r in a.status.ranks)
-    assert killed == ([] if state is Terminating else [not by_themselves])
+    assert killed == ([] if state is Terminating or by_themselves else [True])
 
 
 @pytest.mark.parametrize(("code", "remark"), [(-9, "died of signal 9"), (3, "exited with code 3"), (-15, None), (0, None)])

@@ -69,7 +69,7 @@ def test_a_node_that_refuses_a_launch_is_blamed_once_the_others_have_stopped() -
 def test_a_failed_first_start_is_charged_to_the_infrastructure_budget() -> None:
     after = decide_group(group(Gathering(NOW - 1, Need.LAUNCHERS)), look(status(0), unready(1, NODE)), NOW).group
     assert [(f.kind, f.cause) for f in after.history.failures] == [(NODE, "cannot_start")]
-    assert after.ending.message == "node n1 cannot start the command: no"
+    assert after.ending.message == 'node n1 cannot start the command: "no"'
 
 
 @pytest.mark.parametrize(

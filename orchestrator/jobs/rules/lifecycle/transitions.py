@@ -73,7 +73,7 @@ STATE_OF_PHASE: dict[GroupPhase, tuple[JobState, Reason, str] | None] = {
     GroupPhase.ENDED: None,
 }
 ABSENCE_MESSAGES: dict[AbsenceKind, str] = {
-    AbsenceKind.GROUP: ("all processes of the job are gone"),
+    AbsenceKind.GROUP: "all processes of the job are gone",
     AbsenceKind.NODE: "a node has left the cluster, and the job's processes are gone",
     AbsenceKind.RAY: "Ray was restarted, which ended the job's processes",
     AbsenceKind.LOCAL_RAY: "Ray was restarted, which ended the job's processes",

@@ -36,7 +36,7 @@ def recovered(server: Running) -> Logs:
     logs.write(BUG.encode(), rank=1, at=3)
     logs.write(LOST_PEER.encode(), rank=0, at=4)
     logs.write(LOST_PEER.encode(), rank=2, at=4)
-    logs.tell(EventReason.CHECKPOINT_COMMITTED, "not for the log", at=4, generation=0)
+    logs.tell(EventReason.NOTICE, "not for the log", at=4, generation=0)
     logs.tell(EventReason.FAILURE, "failed", at=5, generation=0, rank=1)
     logs.write(b"step 1 again\n", generation=1, at=6)
     logs.tell(EventReason.RECOVERED, "recovered", at=7, generation=1)

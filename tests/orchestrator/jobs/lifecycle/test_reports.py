@@ -86,17 +86,16 @@ def test_incidents_that_the_server_never_saw_open_end_too() -> None:
     assert training.report(generation=5, incidents=ended).incidents == ended
 
 
-def test_events_that_a_coordinator_keeps_no_more_are_counted() -> None:
+def test_each_event_of_a_coordinator_is_saved_once() -> None:
     training, term = TrainingJob(), 7 * TERM_NUMBERS
 
     def report(*numbers: int) -> list[tuple[str, str]]:
         events = tuple(GroupEvent(term + n, NOW, "Recovered", str(n)) for n in numbers)
         return [(e.reason, e.message) for e in training.report(events=events).events if e.reason in ("Recovered", "Notice")]
 
-    gone = ("Notice", "6 events of attempt 1 are lost: its coordinator keeps only the newest")
     assert report(0, 1) == [("Recovered", "0"), ("Recovered", "1")]
     assert report(0, 1, 2) == [("Recovered", "2")]
-    assert report(9, 10) == [gone, ("Recovered", "9"), ("Recovered", "10")]
+    assert report(9, 10) == [("Recovered", "9"), ("Recovered", "10")]
     assert report(9, 10) == []
     term += TERM_NUMBERS  # a new coordinator; the last events of the old one were never received
     assert report(0) == [("Recovered", "0")]

@@ -367,7 +367,7 @@ def test_a_failed_removal_is_reported_only_for_an_active_job() -> None:
     last = attempt(A.REMOVING, outcome=Outcome.SUCCEEDED)
     step = decide_job(running(), last, ABSENT, False, NOW, ROOTS, "node n1 did not sweep in time")
     assert short(step) == (S.RUNNING, "NeedsAction", *LEAVES)
-    assert "cannot be removed yet: node n1 did not sweep in time" in step.job.message
+    assert "cannot be ended yet: node n1 did not sweep in time" in step.job.message
     assert not decide_job(step.job, last, ABSENT, False, NOW, ROOTS, "node n1 did not sweep in time").changed
     final = job(S.FAILED, attempt=1)
     assert decide_job(final, last, ABSENT, False, NOW, ROOTS, "node n1 did not sweep in time").job == final

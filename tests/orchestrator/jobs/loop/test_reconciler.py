@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import threading
 from concurrent.futures import Future
 from typing import Any
@@ -142,7 +143,7 @@ def test_a_failed_removal_is_reported_and_retried(place: Place) -> None:
     place.look(20)
     current = place.service.job(job.id)
     assert (current.state, current.reason, current.ended_at) == (JobState.CANCELLING, "NeedsAction", None)
-    assert current.message == "attempt 1 cannot be removed yet: processes [71] on node n1 do not end; KeepStep tries again"
+    assert current.message == "its processes cannot be ended yet: processes [71] on node n1 do not end. KeepStep tries again"
     assert [e.reason for e in place.store.events(job.id, 200, None)[0]].count("NeedsAction") == 1
     place.cluster.remove = remove  # type: ignore[method-assign]
     place.look(2)
@@ -182,11 +183,11 @@ def test_queue_positions_update_without_events(place: Place) -> None:
     first, *waiting = [place.submit(name=f"job {number}", resources={"cpus_per_node": 4}) for number in range(4)]
     place.look(2)
     before = [place.service.job(job.id) for job in waiting]
-    assert [job.message.rpartition("; ")[2] for job in before] == [f"position {n} in the queue" for n in (1, 2, 3)]
+    assert [re.findall(r"position (\d)", job.message) for job in before] == [[], ["2"], ["3"]]
     place.service.cancel(waiting[0].id)
     place.look()
     moved = [place.service.job(job.id) for job in waiting[1:]]
-    assert [job.message.rpartition("; ")[2] for job in moved] == [f"position {n} in the queue" for n in (1, 2)]
+    assert [re.findall(r"position (\d)", job.message) for job in moved] == [[], ["2"]]
     assert [job.version for job in moved] == [job.version + 1 for job in before[1:]]
     assert [event.reason for event in place.store.events(waiting[1].id, 50, None)[0]] == ["Queued", "WaitingForRoom"]
     assert place.service.job(first.id).state is JobState.STARTING
@@ -251,7 +252,7 @@ def test_a_job_is_not_cancelled_while_a_group_of_an_earlier_attempt_is_there(pla
     assert (current.state, current.reason, len(place.cluster.groups)) == (JobState.PENDING, "NeedsAction", 1)
     assert (
         current.message
-        == "an earlier attempt could not be removed yet: processes [71] on node n1 do not end; the job waits, and KeepStep tries again"
+        == "its earlier processes could not be ended yet: processes [71] on node n1 do not end; the job waits, and KeepStep tries again"
     )
     place.cluster.remove = remove  # type: ignore[method-assign]
     place.look(3)

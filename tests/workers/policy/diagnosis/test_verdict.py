@@ -242,8 +242,8 @@ def test_nothing_to_blame(ranks: list[RankReport]) -> None:
         (ended(1, -9, oom_killed="the kernel counted it"), "rank 1 was killed by SIGKILL: the kernel counted it"),
         (ended(1, 3, disk_full="/data has 0 bytes free of 9"), "rank 1 exited with code 3; disk full: /data has 0 bytes free of 9"),
         (ended(1, DRILL_EXIT_CODE, drill="exit"), f"rank 1 exited with code {DRILL_EXIT_CODE}, injected by drill exit"),
-        (ended(1, 1, error=error("KeyError", "'a'\nsecond line")), "rank 1 raised KeyError: 'a' (train.py:9 in step)"),
-        (ended(1, 1, error=error("AssertionError")), "rank 1 raised AssertionError:  (train.py:9 in step)"),
+        (ended(1, 1, error=error("KeyError", "'a'\nsecond line")), "rank 1 raised \"KeyError: 'a'\" (train.py:9 in step)"),
+        (ended(1, 1, error=error("AssertionError")), 'rank 1 raised "AssertionError" (train.py:9 in step)'),
     ],
 )
 def test_evidence(report: RankReport, evidence: str) -> None:
