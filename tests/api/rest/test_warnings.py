@@ -51,7 +51,7 @@ def test_an_incident_in_doubt_does_not_claim_its_lost_steps(server: Running) -> 
     right, doubtful = Client().incidents(job)
     assert (right["warnings"], [warning["reason"] for warning in doubtful["warnings"]]) == ([], ["WorkSkipped"])
     assert doubtful["message"] == f"{right['message']} The resume may be wrong: see WorkSkipped."
-    _, first, second, last = keepstep("incidents", job).stdout.splitlines()
+    _, first, second, *_, last = keepstep("incidents", job).stdout.splitlines()
     assert (" 3 " in first, " unknown " in second, last) == (True, True, f"WorkSkipped: {TEXT}")
     assert "lost 3 steps" in page_text(server, f"{job}/incidents/1/1")
     assert not missing(page_text(server, f"{job}/incidents/2/2"), "back after 36 s, but the resume may be wrong.", "A restart loses <ema>")

@@ -18,6 +18,6 @@ data = tf.data.Dataset.from_tensor_slices((inputs, np.sin(inputs))).shuffle(1600
 with strategy.scope():
     model = keras.Sequential([keras.Input((8,)), keras.layers.Dense(16), keras.layers.Dropout(0.1), keras.layers.Dense(8)])
     model.compile("adam", "mse")
-crawl = keras.callbacks.LambdaCallback(on_train_batch_begin=lambda *_: time.sleep(0 if os.path.exists(sys.argv[1]) else 1))
+crawl = keras.callbacks.LambdaCallback(on_train_batch_begin=lambda batch, logs: time.sleep(0 if os.path.exists(sys.argv[1]) else 1))
 model.fit(data, epochs=25, callbacks=[crawl], verbose=0)
 print(f"weights={hashlib.sha256(b''.join(each.tobytes() for each in model.get_weights())).hexdigest()}")
