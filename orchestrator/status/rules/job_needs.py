@@ -14,7 +14,7 @@ from orchestrator.jobs.model.stops import StopCause
 from orchestrator.jobs.rules.insights.failure_advice import advise_after_failure
 from orchestrator.jobs.rules.insights.job_warnings import CURED_BY
 
-MAX_QUOTE_CHARS = 240
+MAX_EXCERPT_CHARS = 240
 # What ends each wait that KeepStep cannot end itself.
 REMEDY_BY_WAIT: dict[str, str] = {
     Reason.WAITING_FOR_NODES: "Add or return suitable nodes, or cancel it",
@@ -38,11 +38,10 @@ class JobNeed(NamedTuple):
         return " ".join(f"{sentence}." for sentence in (fact, self.remedy) if sentence)
 
 
-def quote(text: str, source: str = "job") -> str:
-    """Return a short form of ``text``. If a job has written any of it, it is in quotes."""
-    if source == CONTROL:
-        return text.rstrip(".")
-    return quote_job_text(" ".join(cut_text(text, MAX_QUOTE_CHARS).split()))
+def excerpt(text: str) -> str:
+    """Return the start of ``text`` in one line. What it quotes from a job stays in quotes."""
+    line = " ".join(cut_text(text, MAX_EXCERPT_CHARS).split()).rstrip(".")
+    return line + '"' * (line.count('"') % 2)
 
 
 def find_job_need(job: Job, warnings: Sequence[JobEvent], now: float) -> JobNeed | None:
@@ -69,7 +68,7 @@ def find_job_need(job: Job, warnings: Sequence[JobEvent], now: float) -> JobNeed
 def _describe_halt(job: Job) -> JobNeed | None:
     """Return the need of a job that has failed, or that KeepStep has suspended."""
     where = f" at step {job.step:,}" if job.step else ""
-    evidence = quote(job.message, job.message_source)
+    evidence = excerpt(job.message)
     if job.state is JobState.FAILED:
         remedy = advise_after_failure(job) or f"Fix the cause, then run `keepstep retry {job.id}`"
         at = job.ended_at or job.created_at
@@ -89,7 +88,7 @@ def _describe_wait(job: Job) -> JobNeed | None:
     if job.state.final or job.reason not in REMEDY_BY_WAIT:
         return None
     at = job.pause.since or job.resumed_at or job.created_at
-    evidence = quote(job.message, job.message_source)
+    evidence = excerpt(job.message)
     return JobNeed(job.reason, at, f"{job.name} waits", evidence, REMEDY_BY_WAIT[job.reason])
 
 
@@ -98,7 +97,7 @@ def describe_pause(job: Job, now: float) -> JobNeed | None:
     since = job.pause.since
     if since is None or (job.pause.reported_at or 0.0) < since:
         return None
-    evidence = quote(job.message, job.message_source)
+    evidence = excerpt(job.message)
     what = f"{job.name} has made no progress for {format_duration(now - since)}"
     if job.state is JobState.RUNNING and job.unreachable_since is None:
         return JobNeed("pause", since, what, remedy=f"See `keepstep job stacks {job.id}`")
@@ -111,7 +110,7 @@ def describe_overdue_saves(job: Job) -> JobNeed | None:
         return None
     what = f"{job.name} trains, but has saved no checkpoint for {lag.steps:,} steps"
     remedy = "Check the storage and the nodes' shared memory. KeepStep keeps trying"
-    return JobNeed("unsaved", lag.overdue_since, what, lag.cause and quote(lag.cause), remedy)
+    return JobNeed("unsaved", lag.overdue_since, what, excerpt(lag.cause), remedy)
 
 
 def describe_warning(job: Job, warning: JobEvent) -> JobNeed | None:
@@ -123,7 +122,10 @@ def describe_warning(job: Job, warning: JobEvent) -> JobNeed | None:
     is_slow = warning.reason == EventReason.SLOWDOWN
     what = f"{job.name} is slow" if is_slow else f"The results of {job.name} may be wrong"
     remedy = "Act only if it stays slow" if is_slow else "Check its script"
-    return JobNeed(warning.reason, warning.at, what, quote(warning.message, warning.source), remedy)
+    evidence = excerpt(warning.message)
+    if warning.source != CONTROL:  # this goes to chats, where a link could pose as ours
+        evidence = quote_job_text(evidence.replace('"', ""))
+    return JobNeed(warning.reason, warning.at, what, evidence, remedy)
 
 
 def _describe_spending(job: Job, now: float) -> JobNeed | None:

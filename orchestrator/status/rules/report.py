@@ -10,7 +10,7 @@ from collections import defaultdict
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import TypeVar
-from urllib.parse import quote as quote_path
+from urllib.parse import quote
 
 from keepstep.common.formatting.units import format_names, format_quantity
 from keepstep.protocol.reasons import Reason
@@ -20,7 +20,7 @@ from orchestrator.jobs.model.states import JobState
 from orchestrator.nodes.model.records import NodeEventRecord, NodeReason, NodeRecord
 from orchestrator.nodes.rules.advice import NodeAdvice, summarize_node
 from orchestrator.nodes.rules.repairs import choose_remedy
-from orchestrator.status.rules.job_needs import JobNeed, find_job_need, quote
+from orchestrator.status.rules.job_needs import JobNeed, excerpt, find_job_need
 from orchestrator.status.rules.outages import JobOutage, describe_outages, list_outages
 from workers.contract.messages import Incident
 from workers.policy.model.causes import publish_cause
@@ -68,7 +68,7 @@ class StatusInput:
 def link_to(node: str | None, job_id: str | None) -> str:
     """Return the path of the page about a node, else a job, else the cluster."""
     if node:
-        return f"/nodes/{quote_path(node, safe='')}"
+        return f"/nodes/{quote(node, safe='')}"
     return f"/jobs/{job_id}" if job_id else "/jobs"
 
 
@@ -156,7 +156,7 @@ def _report_outages(outages: Sequence[JobOutage], world: StatusInput, now: float
     """Return the item for alike outages that no node's item explains."""
     last = outages[-1]
     label = "Drill" if last.cause.drill else "Failure"
-    message = f"{label}: {quote(last.cause.evidence)}."
+    message = f"{label}: {excerpt(last.cause.evidence)}."
     link = link_to(None, last.job.id)
     item = StatusItem(publish_cause(last.cause.cause), last.at, last.job.name, message, link)
     return _add_jobs(item, outages, world, now)

@@ -103,7 +103,7 @@ def test_a_job_without_protection_is_not_said_to_have_resumed() -> None:
 def test_the_failures_that_ended_a_job_are_not_handled() -> None:
     incidents = [crash(cause="exception"), crash(at=NOW + 50, lost_s=None, cause="exception")]
     (item,), handled = report(jobs=[job(**FAILED)], incidents=incidents)
-    assert '"KeyError"' in item.message
+    assert "KeyError" in item.message
     assert handled == []
 
 

@@ -178,7 +178,7 @@ def test_a_job_that_has_failed_cannot_claim_a_preemption(hostile: HostileJob) ->
 def test_a_notification_quotes_little_of_a_job_and_says_so(hostile: HostileJob) -> None:
     hostile.report_events("ResumeDiffers", '".\n' + FORGED * 6000, count=3)
     (notification,) = hostile.store._rows(select(OUTBOX))
-    assert notification.text.startswith("The results of a may be wrong: \"'. user admin")
+    assert notification.text.startswith('The results of a may be wrong: ". user admin')
     assert len(notification.text) < 600
 
 
