@@ -41,10 +41,10 @@ class HealingCluster(ReadmeCluster):
         """The node of each run of the repair command."""
         return (self.hosts.shared / "repairs").read_text().split()
 
-    def start_job(self, name: str, framework: str, nodes: int) -> Job:
+    def start_job(self, name: str, framework: str, **resources: float) -> Job:
         script = (SCRIPTS / f"{name}_until_hurried.py").read_text()
         command = ["python", "train.py", "/srv/hurry"]
-        return self.submit({"train.py": script}, name=name, framework=framework, command=command, checkpoint={}, resources={"nodes": nodes})
+        return self.submit({"train.py": script}, name=name, framework=framework, command=command, checkpoint={}, resources=resources)
 
     def fail_gpu(self, node: str, recording: str) -> None:
         self.run(1, f"mkdir -p {STATE_DIR}/devices; cp workers/health/recordings/{recording}.yaml {STATE_DIR}/devices/{node}.yaml")
@@ -89,12 +89,11 @@ def read_weights(job: Job) -> str:
 def test_jobs_train_through_gpu_faults_without_a_person(cluster: HealingCluster, faults: int) -> None:
     (cluster.hosts.shared / "hurry").unlink(missing_ok=True)
     repairs_before = len(cluster.repairs)
-    ddp, mirrored = cluster.start_job("ddp", "pytorch", 2), cluster.start_job("mirrored", "tensorflow", 1)
-    free_cpus = int(sum(node["cpus"] for node in cluster.get("/nodes")["items"])) - 3
-    fillers = [
-        cluster.submit({"wait.sh": ""}, command="sleep 9999", framework="plain", preemptible=True, resources={"nodes": 1})
-        for _ in range(free_cpus)
-    ]
+    # Two such jobs never share a machine, so the filler leaves no room to move to.
+    large_gb = 0.6 * cluster.get("/nodes")["items"][0]["memory_gb"]
+    ddp = cluster.start_job("ddp", "pytorch", nodes=2)
+    mirrored = cluster.start_job("mirrored", "tensorflow", nodes=1, memory_gb=large_gb)
+    filler = cluster.submit({"wait.sh": ""}, command="sleep 9999", framework="plain", resources={"nodes": 1, "memory_gb": large_gb})
     sick_nodes = []
     for number in range(faults):
         for job in (ddp, mirrored):
@@ -104,11 +103,10 @@ def test_jobs_train_through_gpu_faults_without_a_person(cluster: HealingCluster,
         cluster.watch_repair(sick_nodes[-1], kills_server=True)
         print(cluster.run(1, "date; keepstep status"))
     (cluster.hosts.shared / "hurry").touch()
-    for filler in fillers:
-        cluster.post(f"/jobs/{filler.id}/cancel")
+    cluster.post(f"/jobs/{filler.id}/cancel")
 
-    assert read_weights(ddp) == read_weights(cluster.start_job("ddp", "pytorch", 2))
-    assert read_weights(mirrored) == read_weights(cluster.start_job("mirrored", "tensorflow", 1))
+    assert read_weights(ddp) == read_weights(cluster.start_job("ddp", "pytorch", nodes=2))
+    assert read_weights(mirrored) == read_weights(cluster.start_job("mirrored", "tensorflow", nodes=1))
     assert cluster.repairs[repairs_before:] == sick_nodes
     assert set(sick_nodes) == {"host-1", "host-2"}
     assert cluster.crashes == {"waiting", "evacuating", "running", "verifying"}
