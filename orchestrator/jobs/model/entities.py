@@ -311,6 +311,8 @@ class ClusterView:
     fault_by_node: dict[str, NodeFault] = field(default_factory=dict)
     # Id of a node that jobs must leave for a repair -> the name of the node that needs it.
     repair_by_node: dict[str, str] = field(default_factory=dict)
+    # Nodes that take no jobs or are away, but only until a repair has ended.
+    returning_nodes: tuple[Node, ...] = ()
     idle_gpus: dict[str, IdleGpus] = field(default_factory=dict)  # by job id
     scheduler_config: SchedulerConfig = field(default_factory=SchedulerConfig)
     awaited_jobs: dict[str, AwaitedJob] = field(default_factory=dict)  # that ``jobs`` await

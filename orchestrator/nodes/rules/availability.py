@@ -39,7 +39,7 @@ def apply_cordons(
     """Return ``cluster`` with the cordons, checks and faults that the nodes' ``records`` have.
 
     The result also names the nodes for whose check new jobs wait, those without the shared storage,
-    those that KeepStep drains for a fault, and those that it closes for a repair.
+    those that KeepStep drains for a fault, and those that a repair closes or takes away.
     """
     if cluster.nodes is None:
         return cluster
@@ -83,7 +83,20 @@ def apply_cordons(
         repair_by_node={
             one.id: repair_by_name[one.name] for one in nodes if one.name in repair_by_name
         },
+        returning_nodes=_list_returning_nodes(records.values(), repair_by_name),
     )
+
+
+def _list_returning_nodes(
+    records: Collection[NodeRecord], closed: Collection[str]
+) -> tuple[Node, ...]:
+    """Return the workers of nodes that heal themselves, and of those that their reboots hit."""
+    returning = {record.name: record for record in records if record.heals_itself}
+    for record in records:
+        if record.is_under_repair:
+            hit = (other for other in list_hit_nodes(record, records) if not other.cordon)
+            returning |= {one.name: one for one in hit if one.name in closed or not one.reachable}
+    return tuple(worker for record in returning.values() for worker in record.workers)
 
 
 def _close_for_shutdowns(nodes: tuple[Node, ...]) -> tuple[Node, ...]:
@@ -168,9 +181,10 @@ def name_closed_nodes(
         if node.state is NodeState.READY
         and (node.desired is not DesiredNodeState.SCHEDULABLE or node.id in cluster.nodes_in_check)
     ]
+    closed += cluster.returning_nodes
     if not closed:
         return answers
-    head_stops = any(node.head and node.shuts_down for node in closed)
+    head_stops = not cluster.returning_nodes and any(one.head and one.shuts_down for one in closed)
 
     @cache  # many jobs have the same needs
     def describe_closed(requirements: NodeRequirements) -> str:
@@ -198,11 +212,12 @@ def name_closed_nodes(
 def _describe_closed_nodes(nodes: Sequence[Node], cluster: ClusterView) -> str:
     """Say why each of these nodes takes no jobs, with one clause per reason."""
     names_by_state: dict[str, dict[str, None]] = {}
+    returning = {node.name for node in cluster.returning_nodes}
     for node in nodes:
-        if node.shuts_down:
+        if node.name in returning:
+            state = "out for a repair"
+        elif node.shuts_down:
             state = "shutting down"
-        elif node.id in cluster.repair_by_node:
-            state = f"closed while KeepStep repairs {cluster.repair_by_node[node.id]}"
         elif node.id in cluster.nodes_without_storage:
             state = NOT_SHARED
         elif node.desired is not DesiredNodeState.SCHEDULABLE:

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field, replace
 
 from keepstep.protocol.reasons import Reason
 from orchestrator.jobs.model.entities import ClusterView, Job
 from orchestrator.jobs.model.rule_errors import guard_rule
 from orchestrator.jobs.model.states import AttemptState
+from orchestrator.nodes.model.node import DesiredNodeState, Node, NodeState
 from orchestrator.nodes.rules.availability import name_closed_nodes
 from orchestrator.scheduling.model.claims import CapacityClaim
 from orchestrator.scheduling.model.outcomes import JobPlacement, WaitExplanation
@@ -115,13 +116,9 @@ def _run_scheduler(
                 growing.append(request)
     if not pending and not growing:
         return QueueDecision({}, jobs=jobs)
-    # A node in a health check counts as full, not as missing, so that a large job keeps its
-    # reservation.
-    usable = (
-        replace(node, free_cpus=0) if node.id in cluster.nodes_in_check else node
-        for node in nodes.values()
+    pool = NodePool(
+        list_node_capacities(_list_pool_nodes(cluster), cluster.attempts.values(), cluster.groups)
     )
-    pool = NodePool(list_node_capacities(usable, cluster.attempts.values(), cluster.groups))
     requests = list(pending.values())
     running_jobs = []
     for job, attempt in running:
@@ -142,6 +139,23 @@ def _run_scheduler(
         schedule=schedule,
         jobs=jobs,
     )
+
+
+def _list_pool_nodes(cluster: ClusterView) -> Iterator[Node]:
+    """Yield the nodes. Those in a check or a repair count as full, not as missing.
+
+    So a large job keeps its reservation, and no later job takes its other nodes meanwhile.
+    """
+    for node in cluster.nodes or ():
+        yield replace(node, free_cpus=0) if node.id in cluster.nodes_in_check else node
+    for node in cluster.returning_nodes:
+        yield replace(
+            node,
+            id=f"future {node.id}",  # so that the jobs which leave it free nothing
+            state=NodeState.READY,
+            desired=DesiredNodeState.SCHEDULABLE,
+            free_cpus=0,
+        )
 
 
 def with_newest_reports(cluster: ClusterView) -> ClusterView:

@@ -41,10 +41,12 @@ class HealingCluster(ReadmeCluster):
         """The node of each run of the repair command."""
         return (self.hosts.shared / "repairs").read_text().split()
 
-    def start_job(self, name: str, framework: str, **resources: float) -> Job:
-        script = (SCRIPTS / f"{name}_until_hurried.py").read_text()
+    def start_job(self, script_name: str, framework: str, name: str = "", **resources: float) -> Job:
+        script = (SCRIPTS / f"{script_name}_until_hurried.py").read_text()
         command = ["python", "train.py", "/srv/hurry"]
-        return self.submit({"train.py": script}, name=name, framework=framework, command=command, checkpoint={}, resources=resources)
+        return self.submit(
+            {"train.py": script}, name=name or script_name, framework=framework, command=command, checkpoint={}, resources=resources
+        )
 
     def fail_gpu(self, node: str, recording: str) -> None:
         self.run(1, f"mkdir -p {STATE_DIR}/devices; cp workers/health/recordings/{recording}.yaml {STATE_DIR}/devices/{node}.yaml")
@@ -93,17 +95,18 @@ def test_jobs_train_through_gpu_faults_without_a_person(cluster: HealingCluster,
     large_gb = 0.6 * cluster.get("/nodes")["items"][0]["memory_gb"]
     ddp = cluster.start_job("ddp", "pytorch", nodes=2)
     mirrored = cluster.start_job("mirrored", "tensorflow", nodes=1, memory_gb=large_gb)
-    filler = cluster.submit({"wait.sh": ""}, command="sleep 9999", framework="plain", resources={"nodes": 1, "memory_gb": large_gb})
+    filler = cluster.start_job("ddp", "pytorch", name="filler", nodes=1, memory_gb=large_gb)
     sick_nodes = []
     for number in range(faults):
         for job in (ddp, mirrored):
             wait_for_new_steps(job)
         sick_nodes.append(mirrored.items("ranks")[0]["node_name"])  # so the fault hits both jobs
+        assert filler.wait_state("RUNNING", LIMIT_S)
         cluster.fail_gpu(sick_nodes[-1], "xid-48" if number % 2 else "xid-79")
         cluster.watch_repair(sick_nodes[-1], kills_server=True)
         print(cluster.run(1, "date; keepstep status"))
-    (cluster.hosts.shared / "hurry").touch()
     cluster.post(f"/jobs/{filler.id}/cancel")
+    (cluster.hosts.shared / "hurry").touch()
 
     assert read_weights(ddp) == read_weights(cluster.start_job("ddp", "pytorch", nodes=2))
     assert read_weights(mirrored) == read_weights(cluster.start_job("mirrored", "tensorflow", nodes=1))

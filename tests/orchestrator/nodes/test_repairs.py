@@ -14,6 +14,8 @@ from orchestrator.nodes.model.node import DesiredNodeState, NodeState
 from orchestrator.nodes.rules import operator_requests, repairs
 from orchestrator.nodes.rules.availability import apply_cordons
 from orchestrator.nodes.rules.tenants import list_tenants
+from orchestrator.scheduling.model.outcomes import JobPlacement
+from orchestrator.scheduling.rules.queue import decide_queue
 from tests.orchestrator.make import NOW, attempt, job, spec
 from tests.orchestrator.nodes.fleet import FAILED, PASSED, Fleet, fatal_fault, fault
 from workers.contract.health import GPU_DRILL, SITE_CHECK, SITE_COMMANDS, HealthAction, Remedy, RepairOrder, RepairResult
@@ -41,6 +43,13 @@ class Site(Fleet):
     def closed_nodes(self) -> list[str]:
         cluster = apply_cordons(ClusterView((), {}, {}, (*self.nodes.values(),)), self.records, self.now)
         return [node.name for node in cluster.nodes if node.desired is not DesiredNodeState.SCHEDULABLE]
+
+    def start_jobs(self) -> list[str]:
+        """Return which would start: an old job that needs all nodes, and a new one that needs one."""
+        large = job(id="large", spec=spec(resources={"nodes": len(self.nodes), "cpus_per_node": 2}), created_at=NOW - 3600)
+        cluster = apply_cordons(ClusterView((), {}, {}, (*self.nodes.values(),)), self.records, self.now)
+        answers = decide_queue(cluster, [large, job(id="small")], self.now).answers
+        return [job_id for job_id, answer in answers.items() if isinstance(answer, JobPlacement)]
 
     def end_command(self, exit_code: int) -> None:
         result = RepairResult(self.orders["n0"].at, exit_code, "no such device")
@@ -316,3 +325,19 @@ def test_which_jobs_can_save(changes: dict[str, Any], restored_at: float | None,
     held = attempt(AttemptState.ACTIVE, ranks=(RankReport(0, 0, "n0", 0, 0, 1, RankState.RUNNING, restored_at=restored_at),))
     (tenant,) = list_tenants(ClusterView((running,), {running.id: held}, {}, ()), NOW)
     assert tenant.can_save == can_save
+
+
+def test_no_later_job_takes_the_other_nodes_of_a_job_that_waits_for_a_repair(repairing: Site) -> None:
+    assert repairing.start_jobs() == []
+    repairing.switch_off()
+    assert repairing.start_jobs() == []
+    repairing.switch_on()
+    repairing.look()
+    assert repairing.start_jobs() == []
+    repairing.checked(PASSED)
+    assert repairing.start_jobs() == ["large"]
+
+
+def test_later_jobs_get_the_other_nodes_once_the_repair_has_failed(repairing: Site) -> None:
+    repairing.end_command(1)
+    assert repairing.start_jobs() == ["small"]
