@@ -254,8 +254,9 @@ class EmbeddedCluster:
         for name, command in _read_commands().items():
             if command != cluster.commands.get(name, ""):
                 raise SettingsError(
-                    f"{name}: the running cluster has another command, or none; "
-                    "to change it, first run `keepstep down`"
+                    "the running cluster has another command, or none; "
+                    "to change it, first run `keepstep down`",
+                    field=name,
                 )
         if self._labels not in (None, cluster.labels):
             raise SettingsError(

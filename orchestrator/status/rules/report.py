@@ -18,6 +18,7 @@ from orchestrator.accounts.model.projects import Project
 from orchestrator.jobs.model.entities import Job, JobEvent
 from orchestrator.jobs.model.states import JobState
 from orchestrator.nodes.model.records import NodeEventRecord, NodeReason, NodeRecord
+from orchestrator.nodes.model.repairs import RepairState
 from orchestrator.nodes.rules.advice import NodeAdvice, summarize_node
 from orchestrator.nodes.rules.repairs import choose_remedy
 from orchestrator.status.rules.job_needs import JobNeed, excerpt, find_job_need
@@ -130,10 +131,22 @@ def _report_node(
         kind = "returned"
         at = faults[0].at
         state = "is back in service" if record.takes_jobs else f"is {advice.status} now"
-        message = f"{record.name} {state}. It was out because {faults[0].message.rstrip('.')}."
+        message = f"{record.name} {state}. {_describe_past_faults(record, faults)}"
     else:
         return None
     return StatusItem(kind, at, record.name, message, link_to(record.name, None), (record.name,))
+
+
+def _describe_past_faults(record: NodeRecord, faults: Sequence[NodeEventRecord]) -> str:
+    cured = [
+        repair.fault
+        for repair in record.repairs
+        if repair.state is RepairState.SUCCEEDED and repair.entered_at > faults[0].at
+    ]
+    if not cured:
+        return f"Its fault is over. It was: {faults[-1].message.rstrip('.')}."
+    times = f" {len(cured)} times" if len(cured) > 1 else ""
+    return f"KeepStep repaired it{times} ({format_names([*dict.fromkeys(cured)])})."
 
 
 def _add_jobs(

@@ -19,6 +19,7 @@ from orchestrator.status.rules.report import StatusInput, StatusItem, sum_up
 from tests.orchestrator import make
 from tests.orchestrator.make import NOW
 from tests.orchestrator.nodes.fleet import PASSED, Fleet, failure, fatal_fault
+from tests.orchestrator.nodes.test_repairs import Site
 from workers.contract.health import HealthReport
 from workers.contract.messages import FollowUp, Incident
 from workers.contract.protection import ProtectionState, Rollback
@@ -159,6 +160,13 @@ def test_a_project_near_its_limit_needs_a_person() -> None:
     limit = replace(CostLimit(100).in_month(NOW), warned=True)
     (item,), _ = report(projects=[Project("vision", cost_limit=limit)])
     assert "keepstep project set vision" in item.message
+
+
+def test_a_repaired_node_asks_for_nothing() -> None:
+    site = Site()
+    site.go_through_repair()
+    needs, (item,) = report(site)
+    assert (needs, item.message) == ([], "n0 is back in service. KeepStep repaired it (XID 79).")
 
 
 def test_a_bad_night_of_a_large_cluster_stays_one_screen() -> None:
