@@ -11,7 +11,6 @@ from datetime import UTC, datetime
 from api.pages.time_zone import ZONE
 from keepstep.common.formatting.units import format_duration, format_money_with_sign, format_percent
 
-MINUTE = 60
 HOUR = 3600
 DAY = 86400
 # The estimate of a very slow job can be later than any date.

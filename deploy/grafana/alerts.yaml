@@ -15,6 +15,7 @@ groups:
           description: >-
             Running jobs keep training, but you cannot submit jobs, and jobs that lose a node wait. Prometheus shows the error under Status,
             Targets. With 401, it has an old token. If the server has stopped, run `keepstep up` on its machine.
+            A repair of that machine also causes this, and should end within 30 minutes.
           runbook: docs/how-to/monitor.md
 
       - alert: KeepStepControlLoopStopped
@@ -52,7 +53,7 @@ groups:
           summary: KeepStep cannot reach {{ $value }} jobs of {{ $labels.job }}.
           description: >-
             They may still be training, so KeepStep doesn't start them again. Open /readyz: it says whether Ray answers. If it doesn't, repair
-            or restart the Ray cluster. If it does, `keepstep ls` shows these jobs as Unreachable. Give them up with `keepstep cancel`.
+            or restart the Ray cluster. If it does, `keepstep status` names these jobs. Give them up with `keepstep cancel`.
           runbook: docs/explanation/outages.md#when-a-job-is-unreachable
 
       - alert: KeepStepControlLoopErrors
@@ -112,7 +113,7 @@ groups:
         annotations:
           summary: No node of {{ $labels.job }} takes jobs.
           description: >-
-            For 10 minutes, jobs have waited while every node was cordoned or lost.
+            For 10 minutes, jobs have waited while every node was cordoned or lost. A repair of the only node also causes this.
             `keepstep node list` says what to do about each node.
           runbook: docs/how-to/sick-nodes.md#alarms
 

@@ -32,7 +32,7 @@ class Incident(_Blame):
     at: Time
     cause: str
     """What failed, as a stable code: signal, oom_killed, exception, exit_code, disk_full, hang,
-    agent_lost, node_lost, ...
+    hardware, node_lost, ...
     """
     message: str
     """The incident in one line, with its `evidence`, `hint` and `action_reason`."""

@@ -130,7 +130,7 @@ def list_checkpoints(storage_url: str, *, deadline: float = math.inf) -> list[Ch
             record = _read_record(folder)
             if (record.step, record.attempt, record.generation) != step_attempt_generation:
                 raise StateError(
-                    f"its manifest belongs to step {record.step}, attempt {record.attempt}; "
+                    f"its manifest belongs to another checkpoint, of step {record.step}; "
                     "the folder was renamed"
                 )
             refs.append(

@@ -201,6 +201,7 @@ class HealthReport:
     storage_mount: str = ""  # changes when the storage is mounted, unmounted, read-only or silent
     commands: tuple[str, ...] = ()  # those of ``SITE_COMMANDS`` that are set on the node
     site_check_passed_at: float = 0.0  # when the last run that passed began
+    site_check_failed_at: float = 0.0
     repair_result: RepairResult | None = None
 
 

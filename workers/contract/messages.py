@@ -338,9 +338,7 @@ class Incident:
     attempt: int
     generation: int  # the generation that failed
     at: float  # estimated time of the failure
-    # Stable token: signal, exception, exit_code, early_exit, hang, agent_lost, node_lost,
-    # group_lost, ...
-    cause: str
+    cause: str  # a FailureCause
     kind: FailureClass
     evidence: str  # what happened, and where
     action: FollowUp

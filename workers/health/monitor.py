@@ -243,6 +243,7 @@ class NodeMonitor:
             storage_mount=self._real.storage_mount,
             commands=tuple(name for name in SITE_COMMANDS if os.environ.get(name)),
             site_check_passed_at=self._site_check.passed_at,
+            site_check_failed_at=self._site_check.failed_at,
             repair_result=self._repair_result,
         )
         return Answer(next(self._numbers), time.time(), report)

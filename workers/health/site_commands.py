@@ -32,13 +32,14 @@ class SiteCheck:
     """Repeats the machine's own check in the background, with pauses of ``pause_s``.
 
     ``values``: those of the signal "check" after the last run; None before the first has ended.
-    ``passed_at``: when the last run that passed began, on the server's clock.
+    ``passed_at``, ``failed_at``: when the last run with that result began, on the server's clock.
     """
 
     def __init__(self, node: str, pause_s: float, timeout_s: float) -> None:
         self.command = os.environ.get(CHECK_COMMAND, "")
         self.values: dict[str, Any] | None = None
         self.passed_at = 0.0
+        self.failed_at = 0.0
         self._node = node
         self._pause_s = pause_s
         self._timeout_s = timeout_s
@@ -72,7 +73,10 @@ class SiteCheck:
                 process.wait()  # one that hangs in a dead mount must get no successors
             else:
                 self.values = {"timed_out": False, "exit_code": code, "line": _last_line(output)}
-                self.passed_at = self.passed_at if code else began_at
+                if code:
+                    self.failed_at = began_at
+                else:
+                    self.passed_at = began_at
         self._due_at = time.monotonic() + self._pause_s
 
     def close(self) -> None:

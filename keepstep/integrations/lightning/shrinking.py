@@ -17,6 +17,7 @@ from keepstep.integrations.trainers.resizing import (
     GlobalBatch,
     SizeObstacle,
     has_shrunk,
+    keep_running_statistics,
     list_served_ranks,
 )
 from keepstep.integrations.trainers.support import TrainerPatches
@@ -118,11 +119,12 @@ class FitShrinking:
         loop = trainer.fit_loop.epoch_loop
         count = 1 + len(self._other_batches)
         result = backward(loss / count, *args, **options)
-        for fetched in self._other_batches:
-            batch = trainer.precision_plugin.convert_input(fetched)
-            batch = trainer.lightning_module._on_before_batch_transfer(batch, dataloader_idx=0)
-            batch = trainer.strategy.batch_to_device(batch, dataloader_idx=0)
-            arguments = loop._build_kwargs(OrderedDict(), batch, loop.batch_idx)
-            output: Any = loop.automatic_optimization._training_step(arguments)
-            backward(output.closure_loss / count, *args, **options)
+        with keep_running_statistics(trainer.lightning_module):
+            for fetched in self._other_batches:
+                batch = trainer.precision_plugin.convert_input(fetched)
+                batch = trainer.lightning_module._on_before_batch_transfer(batch, dataloader_idx=0)
+                batch = trainer.strategy.batch_to_device(batch, dataloader_idx=0)
+                arguments = loop._build_kwargs(OrderedDict(), batch, loop.batch_idx)
+                output: Any = loop.automatic_optimization._training_step(arguments)
+                backward(output.closure_loss / count, *args, **options)
         return result

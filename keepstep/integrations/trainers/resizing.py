@@ -7,14 +7,18 @@ its counters, intervals and schedules are those of the full job.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import NamedTuple
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, NamedTuple
 
 from keepstep.frameworks.registry import format_choices
 from keepstep.protocol.rank_config import read_environment
 from keepstep.protocol.reasons import EventReason
 from keepstep.run.step_down import leave_warning
 from keepstep.state.tree import StateError
+
+if TYPE_CHECKING:
+    import torch
 
 
 class GlobalBatch(NamedTuple):
@@ -43,6 +47,16 @@ def list_served_ranks() -> range:
     config = read_environment()
     count = max(1, config.full_world_size // config.position.world_size)
     return range(config.position.rank * count, (config.position.rank + 1) * count)
+
+
+@contextmanager
+def keep_running_statistics(model: torch.nn.Module) -> Iterator[None]:
+    """Undo what further batches do to batch norms. The full job keeps only those of rank 0."""
+    norms = (one for one in model.modules() if getattr(one, "track_running_stats", False))
+    saved = [(buffer, buffer.clone()) for norm in norms for buffer in norm.buffers()]
+    yield
+    for buffer, value in saved:
+        buffer.copy_(value)
 
 
 def keep_size(obstacle: SizeObstacle) -> None:

@@ -19,6 +19,7 @@ from keepstep.integrations.trainers.resizing import (
     GlobalBatch,
     SizeObstacle,
     has_shrunk,
+    keep_running_statistics,
     list_served_ranks,
 )
 from keepstep.integrations.trainers.support import TrainerPatches
@@ -143,7 +144,9 @@ class TrainerShrinking:
             # A loss that is divided by the items of all ranks is multiplied by this number.
             SHRINKING.replace(type(trainer.accelerator), num_processes=self._full_size),
         ):
-            losses = [train(model, batch, items) for batch, items in group]
+            losses = [train(model, *group[0])]
+            with keep_running_statistics(model):
+                losses += [train(model, batch, items) for batch, items in group[1:]]
         for batch, _items in group[1:]:  # the loop counts only the first
             trainer.current_flos += float(trainer.floating_point_ops(batch))
             if hasattr(trainer, COUNT_TOKENS):

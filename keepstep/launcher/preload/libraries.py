@@ -210,7 +210,7 @@ def _import_and_check(names: list[str], folders: list[str], secrets: Collection[
             read_variables |= reads
             VARIABLES_READ_BY_IMPORT.setdefault(name, set()).update(reads)
     except (Exception, SystemExit) as error:  # a fork would inherit the half-imported library
-        return f"it fails with {type(error).__name__} in the launcher"
+        return f"its early import fails with {type(error).__name__}"
     started = find_started_device()
     if not started and threading.active_count() > threads_before:
         started = "a thread"

@@ -24,7 +24,8 @@ class Repair:
 
     ``fault``: what it should cure, such as "XID 79". ``problem``: why it needs a person, or once
     did, as a clause. ``started_at`` and ``node_id``: when the command was ordered, and Ray's id of
-    the worker that runs it.
+    the worker that runs it. ``isolated_at``: since when a site check that fails here passes on most
+    other nodes.
     """
 
     remedy: Remedy
@@ -34,6 +35,7 @@ class Repair:
     problem: str = ""
     started_at: float | None = None
     node_id: str = ""
+    isolated_at: float | None = None
 
     @property
     def needs_person(self) -> bool:

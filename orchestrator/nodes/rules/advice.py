@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import math
 import shlex
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import StrEnum
 
 from orchestrator.nodes.model.node import DesiredNodeState
 from orchestrator.nodes.model.records import ClusterAlarms, NodeReason, NodeRecord, QuarantineState
 from orchestrator.nodes.model.repairs import RepairState
 from orchestrator.nodes.rules.quarantine import MAX_RETURNS, count_returns, probation_ends_at
-from orchestrator.nodes.rules.repairs import choose_remedy
+from orchestrator.nodes.rules.repairs import choose_remedy, find_site_fault
 from workers.contract.health import find_main_fault
 
 ALARM_MESSAGES = {
@@ -53,6 +53,7 @@ CLEAR = "`keepstep node clear {node} -r REASON`"
 CHECK = "`keepstep node check {node} -r REASON`"
 UNCORDON = "To put it back in service, run `keepstep node uncordon {node} -r REASON`"
 AFTER_REPAIR = f"If the problem is still listed afterwards, run {CLEAR}"
+HEAD = "It is the cluster's head, so all jobs stop while it is down"
 
 HEALTHY = Guidance()
 WARNING = Guidance("It keeps taking jobs", AFTER_REPAIR)
@@ -79,13 +80,13 @@ CHRONIC = Guidance(
     f"Have it serviced, then run {CHECK}",
     needs_action=True,
 )
+PROBATION = Guidance("KeepStep checks it under load {when}", f"To check it now, run {CHECK}")
+FAILED_CHECK = replace(PROBATION, needs_action=True)
 QUARANTINE_GUIDANCE = {
     QuarantineState.FAULTY: Guidance(
         "After the repair, KeepStep checks it under load", AFTER_REPAIR, needs_action=True
     ),
-    QuarantineState.PROBATION: Guidance(
-        "KeepStep checks it under load {when}", f"To check it now, run {CHECK}", needs_action=True
-    ),
+    QuarantineState.PROBATION: PROBATION,
     QuarantineState.CHECKING: Guidance("KeepStep is checking it under load"),
     QuarantineState.DRILL: Guidance("The drill ends by itself, seconds after its jobs have left"),
 }
@@ -108,7 +109,7 @@ class NodeAdvice:
     """A node's status, explained to its operator.
 
     ``since``: Unix seconds. The texts are whole sentences; None: there is nothing to say.
-    ``headline``: what a person must do, or what KeepStep does instead, in a few words.
+    ``summary``: what a person must do, or what KeepStep does instead, with the node's name.
     """
 
     status: NodeStatus
@@ -117,7 +118,7 @@ class NodeAdvice:
     next_step: str | None = None
     remedy: str | None = None
     needs_action: bool = False
-    headline: str | None = None
+    summary: str = ""
 
 
 def raised_alarms(alarms: ClusterAlarms, head: NodeRecord | None) -> list[tuple[str, str, float]]:
@@ -153,7 +154,7 @@ def explain_node(record: NodeRecord, busy: bool, alarms: ClusterAlarms, now: flo
     remedy = _join_sentences(
         # Most repairs need a reboot, which would destroy snapshots.
         _say_how_to_empty(record) if busy and record.needs_repair else "",
-        "Keep it running: all jobs restart if it stops" if is_out and record.seen.head else "",
+        HEAD if is_out and record.seen.head else "",
         problem.remedy if problem else "",
         guidance.remedy.format(**fields),
         UNCORDON.format(**fields) if is_out and record.manual else "",
@@ -164,25 +165,36 @@ def explain_node(record: NodeRecord, busy: bool, alarms: ClusterAlarms, now: flo
     why = _join_sentences(*_list_causes(record))
     if record.heals_itself and not record.manual:
         remedy = None
-    headline = _write_headline(record, guidance)
-    return NodeAdvice(status, since, why, next_step, remedy, guidance.needs_action, headline)
+    details = (remedy,) if guidance.needs_action else (why, next_step)
+    summary = _join_sentences(*_summarize(record, guidance, busy, _join_sentences(*details)))
+    return NodeAdvice(status, since, why, next_step, remedy, guidance.needs_action, summary or "")
 
 
-def _write_headline(record: NodeRecord, guidance: Guidance) -> str | None:
-    repair = record.repair
+def _summarize(
+    record: NodeRecord, guidance: Guidance, busy: bool, details: str | None
+) -> tuple[str | None, ...]:
+    """Return the sentences of a node's summary. Only rare cases get its ``details``."""
+    name, repair = record.name, record.repair
+    if repair and repair.state is RepairState.BLOCKED:
+        obstacle = f"KeepStep cannot repair {name} ({repair.fault}), because {repair.problem}"
+        return obstacle, "Remove that obstacle, or repair the node yourself"
     if repair and guidance.needs_action:
-        return _join_sentences(f"Repair {record.name} yourself ({repair.fault}): {repair.problem}")
+        return f"Repair {name} yourself ({repair.fault}): {repair.problem}", details
     if repair and record.heals_itself:
-        return f"KeepStep is repairing {record.name} ({repair.fault})."
+        if busy and record.desired is not DesiredNodeState.DRAINING:
+            return (f"KeepStep repairs {name} once its jobs have ended ({repair.fault})",)
+        return (f"KeepStep is repairing {name} ({repair.fault})",)
     if not guidance.needs_action:
-        return None
+        return (f"{name}: {details}",)
     if not record.reachable:
         cause = "it was shut down" if record.is_shut_down else "it left the cluster"
-        return f"Start {record.name} again ({cause})."
-    verb = "Reboot" if choose_remedy(record) else "Look at"
-    if problems := record.faults or record.problems[:1]:
-        return f"{verb} {record.name} ({find_main_fault(problems).label})."
-    return f"{verb} {record.name} (it has not passed a check since its fault)."
+        return f"Start {name} again ({cause})", details
+    problems = record.faults or record.problems[:1]
+    label = find_main_fault(problems).label if problems else "its check has not passed"
+    if choose_remedy(record) and not find_site_fault(record):
+        when = " once its jobs have left" if busy else ""
+        return f"Reboot {name}{when} ({label})", HEAD if record.seen.head else None
+    return f"Look at {name} ({label})", details
 
 
 def _choose_guidance(record: NodeRecord, alarms: ClusterAlarms) -> Guidance:
@@ -194,9 +206,12 @@ def _choose_guidance(record: NodeRecord, alarms: ClusterAlarms) -> Guidance:
         return ABSENT_AND_CORDONED if record.cordon else ABSENT
     if record.is_shutting_down:
         return SHUTTING_DOWN
+    if state is QuarantineState.PROBATION and count_returns(record) >= MAX_RETURNS:
+        return CHRONIC
+    if state is QuarantineState.PROBATION and record.checks_since_pass:
+        return FAILED_CHECK
     if state:
-        is_chronic = state is QuarantineState.PROBATION and count_returns(record) >= MAX_RETURNS
-        return CHRONIC if is_chronic else QUARANTINE_GUIDANCE[state]
+        return QUARANTINE_GUIDANCE[state]
     if record.lacks_storage:
         return NO_STORAGE
     if record.cordon or not record.problems:
@@ -257,13 +272,6 @@ def _say_how_to_empty(record: NodeRecord) -> str:
     return "If the repair disturbs jobs, first drain the node"
 
 
-def summarize_node(record: NodeRecord, advice: NodeAdvice) -> str:
-    """Return what a person must do about a node, or else what KeepStep is doing."""
-    if advice.headline:
-        return " ".join(filter(None, (advice.headline, advice.remedy)))
-    return " ".join(filter(None, (f"{record.name}:", advice.why, advice.next_step)))
-
-
 def _say_when_checked(record: NodeRecord, busy: bool, now: float) -> str:
     if busy or record.automatic is None:
         return "when it has no jobs"
@@ -271,6 +279,6 @@ def _say_when_checked(record: NodeRecord, busy: bool, now: float) -> str:
     return f"in {math.ceil(wait_s / 60)} min" if wait_s > 0 else "as soon as its monitor is ready"
 
 
-def _join_sentences(*sentences: str) -> str | None:
+def _join_sentences(*sentences: str | None) -> str | None:
     """Join the sentences that are not empty, adding missing periods. None if there are none."""
     return " ".join(s if s.endswith((".", "!", "?")) else f"{s}." for s in sentences if s) or None

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from orchestrator.nodes.model.records import ClusterAlarms, NodeChange
 from orchestrator.nodes.model.repairs import RepairState
-from orchestrator.nodes.rules.advice import explain_node, summarize_node
+from orchestrator.nodes.rules.advice import explain_node
 
 RESTART_S = 600.0  # for a node to return after its own shutdown, or after that of the cluster
 
@@ -27,6 +27,6 @@ def escalate_node(change: NodeChange, is_busy: bool, alarms: ClusterAlarms) -> N
     )
     if advice.needs_action and not record.is_escalated and not is_restarting:
         change.set(is_escalated=True)
-        change.request = summarize_node(record, advice)
+        change.request = advice.summary
     elif (is_in_service and not advice.needs_action) or record.repair_state is RepairState.RUNNING:
         change.set(is_escalated=False)

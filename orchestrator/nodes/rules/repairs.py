@@ -36,6 +36,8 @@ from workers.contract.health import (
 )
 
 MOVE_S = 300.0  # for the jobs of a draining node to move, before they must save and leave
+EVACUATE_S = 1800.0  # for them to leave, while the others wait; 1 TB takes 17 minutes to save
+SITE_FAULT_S = 300.0  # a site check that fails for less is no reason to reboot
 COMMAND_S = 600.0  # for the command to end, or to stop the node
 AWAY_S = 1800.0  # for the node to come back; large GPU servers boot for a quarter of an hour
 CURE_S = 300.0  # for the faults to end afterwards
@@ -116,7 +118,10 @@ def _prepare(change: NodeChange, records: Sequence[NodeRecord], facts: RepairFac
         return
     fault = find_main_fault(record.reported_faults).label
     repair = record.repair or Repair(remedy, fault, RepairState.WAITING, change.now)
-    change.set(repair=replace(repair, remedy=remedy, fault=fault))
+    isolated_at = (
+        (repair.isolated_at or change.now) if _fails_alone(record, records, facts) else None
+    )
+    change.set(repair=replace(repair, remedy=remedy, fault=fault, isolated_at=isolated_at))
     hit = list_hit_nodes(record, records)
     tenants = [
         tenant
@@ -127,6 +132,11 @@ def _prepare(change: NodeChange, records: Sequence[NodeRecord], facts: RepairFac
         _await_turn(change, records, tenants, facts)
     elif problem := _name_unsaved_jobs(tenants):
         _enter(change, RepairState.FAILED, problem)
+    elif tenants and change.now - repair.entered_at >= EVACUATE_S:
+        job_ids = format_names([tenant.job_id for tenant in tenants])
+        _enter(
+            change, RepairState.FAILED, f"{job_ids} did not save within {EVACUATE_S / 60:g} minutes"
+        )
     if change.record.repair_state is RepairState.EVACUATING and not tenants:
         _order_command(change)
 
@@ -147,7 +157,7 @@ def _await_turn(
     if obstacle := limit or (waited_s >= YOUNG_S and unsaved):
         _enter(change, RepairState.BLOCKED, obstacle)
         return
-    may_begin = not unsaved and _has_turn(record, records) and _is_local(record, records, facts)
+    may_begin = not unsaved and _has_turn(record, records) and _is_local(record, facts)
     _enter(change, RepairState.EVACUATING if may_begin else RepairState.WAITING)
 
 
@@ -157,9 +167,9 @@ def _find_reached_limit(
     """Return which limit forbids the repair, as a clause."""
     if facts.is_breaker_tripped:
         return "the circuit breaker has tripped"
-    if _find_site_fault(record):
+    if find_site_fault(record):
         peers = _list_checked_peers(record, records)
-        if 2 * sum(bool(_find_site_fault(peer)) for peer in peers) >= len(peers):
+        if 2 * sum(map(_has_site_problem, peers)) >= len(peers):
             return "that check does not pass on most other nodes, so the cause may lie elsewhere"
     failed_count = sum(other.repair_state is RepairState.FAILED for other in records)
     if failed_count >= MAX_FAILED:
@@ -176,7 +186,7 @@ def _waits_for_nodes(job: Job) -> bool:
     return is_queued and job.stop is None and not job.awaits
 
 
-def _find_site_fault(record: NodeRecord) -> Condition | None:
+def find_site_fault(record: NodeRecord) -> Condition | None:
     """Return the fault from the site's check, unless KeepStep has found another one itself."""
     faults = record.reported_faults
     return faults[0] if faults and all(fault.subject == SITE_CHECK for fault in faults) else None
@@ -191,18 +201,37 @@ def _list_checked_peers(record: NodeRecord, records: Sequence[NodeRecord]) -> li
     ]
 
 
-def _is_local(record: NodeRecord, records: Sequence[NodeRecord], facts: RepairFacts) -> bool:
+def _has_site_problem(record: NodeRecord) -> bool:
+    return any(problem.subject == SITE_CHECK for problem in record.problems)
+
+
+def _fails_alone(record: NodeRecord, records: Sequence[NodeRecord], facts: RepairFacts) -> bool:
+    """Return whether the node has long failed a site check that most others pass."""
+    fault = find_site_fault(record)
+    if fault is None:
+        return False
+    peers = _list_checked_peers(record, records)
+    passing = [
+        peer
+        for peer in peers
+        if (report := facts.reports.get(peer.name))
+        and report.site_check_passed_at >= fault.since + SITE_FAULT_S
+        and not _has_site_problem(peer)
+    ]
+    return 2 * len(passing) > len(peers)
+
+
+def _is_local(record: NodeRecord, facts: RepairFacts) -> bool:
     """Return whether the fault is known to be this machine's.
 
-    Nodes run their checks at different times. So a failure is its own only once most others have
-    passed a later run.
+    Nodes run their checks at different times. At the end of a shared outage, one is the last to
+    notice. So it must fail once more after the others have passed.
     """
-    fault = _find_site_fault(record)
-    if fault is None:
+    if find_site_fault(record) is None:
         return True
-    peers = _list_checked_peers(record, records)
-    reports = [facts.reports[peer.name] for peer in peers if peer.name in facts.reports]
-    return 2 * sum(report.site_check_passed_at > fault.since for report in reports) > len(peers)
+    report = facts.reports.get(record.name)
+    isolated_at = record.repair and record.repair.isolated_at
+    return bool(report and isolated_at and report.site_check_failed_at > isolated_at)
 
 
 def _has_turn(record: NodeRecord, records: Sequence[NodeRecord]) -> bool:

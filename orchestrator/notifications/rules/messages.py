@@ -117,17 +117,16 @@ def _list_news(job: Job, event: JobEvent) -> Iterator[tuple[str, JobNeed | None]
 
     That leaves out the job's message, which may quote the script's output.
     """
+    is_halted = job.state is JobState.SUSPENDED and job.reason == Reason.NEEDS_ACTION
     if is_long_pause(event):
         pause = job_needs.describe_pause(job, event.at)
         yield NoticeEvent.LONG_PAUSE, pause and pause._replace(evidence="")
     elif event.reason == job.reason and job.state is JobState.SUCCEEDED:
         yield NoticeEvent.JOB_SUCCEEDED, JobNeed(event.reason, event.at, f"{job.name} succeeded")
-    elif event.reason == job.reason and (
-        job.state is JobState.FAILED or job.reason == Reason.NEEDS_ACTION
-    ):
+    elif event.reason == job.reason and (job.state is JobState.FAILED or is_halted):
         need = job_needs.find_job_need(job, (), event.at)
         kind = NoticeEvent.JOB_FAILED if job.state.final else NoticeEvent.NEEDS_ACTION
-        yield kind, need and need._replace(at=event.at, evidence="")
+        yield kind, need and need._replace(at=event.at, evidence=job.reason)
     elif event.reason == EventReason.SAVING_OVERDUE:
         yield NoticeEvent.SAVING_OVERDUE, job_needs.describe_overdue_saves(job)
     elif event.reason in _WARNINGS:

@@ -47,7 +47,7 @@ def excerpt(text: str) -> str:
 def find_job_need(job: Job, warnings: Sequence[JobEvent], now: float) -> JobNeed | None:
     """Return the most urgent thing that a person must do for a job, or None."""
     if job.state in (JobState.CANCELLING, JobState.CANCELLED):
-        return None
+        return _describe_wait(job)
     doubts = (
         describe_warning(job, warning)
         for warning in reversed(warnings)
@@ -70,7 +70,7 @@ def _describe_halt(job: Job) -> JobNeed | None:
     where = f" at step {job.step:,}" if job.step else ""
     evidence = excerpt(job.message)
     if job.state is JobState.FAILED:
-        remedy = advise_after_failure(job) or f"Fix the cause, then run `keepstep retry {job.id}`"
+        remedy = advise_after_failure(job) or f"See `keepstep get {job.id}`"
         at = job.ended_at or job.created_at
         return JobNeed(job.reason, at, f"{job.name} failed{where}", evidence, remedy)
     if job.state is not JobState.SUSPENDED or not job.stop or job.stop.cause is StopCause.SUSPEND:

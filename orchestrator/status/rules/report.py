@@ -13,13 +13,12 @@ from typing import TypeVar
 from urllib.parse import quote
 
 from keepstep.common.formatting.units import format_names, format_quantity
-from keepstep.protocol.reasons import Reason
 from orchestrator.accounts.model.projects import Project
 from orchestrator.jobs.model.entities import Job, JobEvent
 from orchestrator.jobs.model.states import JobState
 from orchestrator.nodes.model.records import NodeEventRecord, NodeReason, NodeRecord
 from orchestrator.nodes.model.repairs import RepairState
-from orchestrator.nodes.rules.advice import NodeAdvice, summarize_node
+from orchestrator.nodes.rules.advice import NodeAdvice
 from orchestrator.nodes.rules.repairs import choose_remedy
 from orchestrator.status.rules.job_needs import JobNeed, excerpt, find_job_need
 from orchestrator.status.rules.outages import JobOutage, describe_outages, list_outages
@@ -126,7 +125,7 @@ def _report_node(
     if advice.needs_action or record.automatic:
         kind = f"{advice.status} {choose_remedy(record)} {record.repair_state}"
         at = advice.since
-        message = summarize_node(record, advice)
+        message = advice.summary
     elif faults:
         kind = "returned"
         at = faults[0].at
@@ -181,27 +180,26 @@ def _list_job_needs(
     """Return the jobs that need a person for their own sake, those that have stopped first."""
     out = {record.name for record, advice in world.nodes if advice.needs_action or record.automatic}
     blocked = {outage.job.id for outage in outages if not outage.is_over and outage.node in out}
-    is_restoring = any(
-        record.automatic and not advice.needs_action for record, advice in world.nodes
-    )
     retried = {job.parent for job in world.jobs}
     by_age = sorted(world.jobs, key=lambda job: job.created_at)
-    resubmitted_at = {(job.project, job.user, job.name): job.created_at for job in by_age}
+    resubmitted_at = {_identify_work(job): job.created_at for job in by_age}
     needs = []
     for job in world.jobs:
         is_replaced = job.id in retried or (
-            job.ended_at and resubmitted_at[job.project, job.user, job.name] > job.ended_at
+            job.ended_at and resubmitted_at[_identify_work(job)] > job.ended_at
         )
-        waits_for_repair = job.id in blocked or (
-            is_restoring and job.reason == Reason.WAITING_FOR_NODES
-        )
-        if is_replaced or (waits_for_repair and job.stop is None and not job.state.final):
+        if is_replaced or (job.id in blocked and job.stop is None and not job.state.final):
             continue
         warnings = [one for one in world.warnings.get(job.id, ()) if one.at > world.since]
         need = find_job_need(job, warnings, now)
         if need:
             needs.append((job, need))
     return sorted(needs, key=lambda pair: (pair[0].state is JobState.RUNNING, -pair[1].at))
+
+
+def _identify_work(job: Job) -> Hashable:
+    """Return what a job has in common with one that was submitted in its place."""
+    return job.project, job.user, job.name, job.spec.command, frozenset(job.spec.env.items())
 
 
 def _report_job(job: Job, need: JobNeed) -> StatusItem:

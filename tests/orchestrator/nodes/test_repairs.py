@@ -75,7 +75,12 @@ class Site(Fleet):
         self.report(replace(fault("cordon", "SiteCheckFailed"), subject=SITE_CHECK, since=self.now, repair=Remedy.REBOOT), name=name)
 
     def pass_site_check(self, name: str) -> None:
-        self.reports[name] = replace(self.reports[name], site_check_passed_at=self.now)
+        self.reports[name] = replace(self.reports[name], conditions=(), site_check_passed_at=self.now)
+        self.look()
+
+    def fail_site_check_again(self, name: str) -> None:
+        self.look()
+        self.reports[name] = replace(self.reports[name], site_check_failed_at=self.now)
         self.look()
 
 
@@ -103,7 +108,7 @@ def test_without_a_command_a_person_must_reboot() -> None:
     fleet = Fleet()
     fleet.report(XID)
     assert fleet.n0.repair is None
-    assert fleet.advice.headline == "Reboot n0 (XID 79)."
+    assert fleet.advice.summary == "Reboot n0 (XID 79)."
 
 
 @pytest.mark.parametrize(
@@ -302,13 +307,50 @@ def test_a_check_that_fails_on_all_nodes_reboots_none(size: int) -> None:
     assert site.advice.needs_action
 
 
-def test_a_check_that_fails_on_one_node_reboots_it_once_the_others_have_passed_again() -> None:
+@pytest.mark.parametrize("size", [2, 3])
+def test_the_last_node_to_notice_the_end_of_a_shared_outage_is_not_rebooted(size: int) -> None:
+    site = Site(size)
+    for name in site.nodes:
+        site.fail_site_check(name)
+    site.look(1800)
+    site.fail_site_check_again("n0")
+    for name in reversed(site.nodes):
+        site.pass_site_check(name)
+    assert "RepairStarted" not in site.reasons
+
+
+@pytest.mark.parametrize(("failing_s", "rebooted"), [(60, []), (repairs.SITE_FAULT_S, ["n0"])])
+def test_a_check_that_keeps_failing_on_one_node_reboots_it(failing_s: float, rebooted: list[str]) -> None:
     site = Site()
     site.fail_site_check("n0")
+    site.look(failing_s)
     site.pass_site_check("n1")
-    assert site.orders == {}
     site.pass_site_check("n2")
-    assert [*site.orders] == ["n0"]
+    site.fail_site_check_again("n0")
+    assert [*site.orders] == rebooted
+
+
+def test_a_check_that_hangs_on_the_other_nodes_asks_for_a_person() -> None:
+    site = Site()
+    site.fail_site_check("n0")
+    for name in ("n1", "n2"):
+        site.report(replace(fault("warn"), subject=SITE_CHECK), name=name)
+    assert site.notified == ["n0"]
+
+
+def test_a_check_that_fails_once_on_a_busy_node_asks_nobody() -> None:
+    site = Site()
+    site.busy = {"n0"}
+    site.fail_site_check("n0")
+    site.pass_site_check("n0")
+    site.look()
+    assert site.notified == []
+
+
+def test_a_job_that_does_not_leave_opens_the_cluster_again(sick_head: Site) -> None:
+    sick_head.look(repairs.EVACUATE_S)
+    assert sick_head.closed_nodes == ["n0"]
+    assert sick_head.notified == ["n0"]
 
 
 @pytest.mark.parametrize(

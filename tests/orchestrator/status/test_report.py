@@ -162,6 +162,12 @@ def test_a_project_near_its_limit_needs_a_person() -> None:
     assert "keepstep project set vision" in item.message
 
 
+@pytest.mark.parametrize(("command", "count"), [(["true"], 0), (["other"], 1)])
+def test_only_the_same_command_replaces_a_failed_job(command: list[str], count: int) -> None:
+    later = job("later", spec=make.spec(name="llama", command=command), created_at=NOW + 30)
+    assert len(report(jobs=[job(**FAILED), later])[0]) == count
+
+
 def test_a_repaired_node_asks_for_nothing() -> None:
     site = Site()
     site.go_through_repair()

@@ -86,12 +86,12 @@ def check_launch(options: CheckOptions) -> CheckOutput:
             log.seek(0)
             last_line = log.read().decode(errors="replace").strip().rpartition("\n")[2]
             raise CheckFailedError(
-                f"the launcher exited with code {code}: {last_line or 'no output'}"
+                f"a test process exited with code {code}: {last_line or 'no output'}"
             )
     problem = decode_message(ready, Ready).problem
     if problem:
         raise CheckFailedError(problem)
-    return {"message": "a launcher starts"}
+    return {"message": "Python starts"}
 
 
 def check_matrix(options: CheckOptions) -> CheckOutput:

@@ -67,7 +67,7 @@ def blame_storage(
         )
         incident = new_incident(group, storage_verdict, node=None, now=now)
         group = open_recovery(group, incident, now)
-        group = group.with_event(now, EventReason.FAILURE, incident.message)
+        group = group.with_event(now, EventReason.FAILURE, incident.message, verdict.rank)
     return Stop(group.with_storage_wait(now, problem, needs_writes=has_exited))
 
 
