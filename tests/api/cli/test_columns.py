@@ -62,6 +62,7 @@ def test_every_command_fits_and_breaks_nothing_that_is_copied(server: Running, j
     calls = server_commands(tmp_path, *jobs)
     del calls["job delete"], calls["retry"], calls["submit"], calls["run"]  # their output differs between two runs
     del calls["open"]  # its link is new each time, and must stay on one line
+    del calls["logs"]  # a log is never wrapped
     for name, arguments in calls.items():
         plain = keepstep(*name.split(), *arguments)
         shown = in_terminal(*name.split(), *arguments)

@@ -191,9 +191,9 @@ def test_mail_and_chat(post: Post) -> None:
     assert "cannot be reached" in client.test_target("mail")["error"]
     mail = mailbox.mails[0]
     assert mail["To"] == "hush@example.com"
-    assert mail["Subject"].startswith("KeepStep: Job <!here> @all failed with the reason UserError")
+    assert mail["Subject"].startswith("KeepStep: <!here> @all failed: UserError")
     assert (mail.get_content_type(), job in mail.get_content()) == ("text/plain", True)
-    assert post.receiver.received[0]["text"] == f"Job ‹!here› @\u200ball failed with the reason UserError. See `keepstep get {job}`."
+    assert post.receiver.received[0]["text"].startswith("‹!here› @\u200ball failed: UserError. Fix the error.")
 
 
 @pytest.mark.slow

@@ -157,7 +157,7 @@ def test_a_rule_that_raises_loses_the_attempt_and_says_so(tmp_path: Path, monkey
 
     report = asyncio.run(run())
     assert (report.outcome, report.reason, report.all_ranks_ended) == ("LOST", "InternalError", False)
-    assert "KeyError('rank')" in report.events[-1].message
+    assert "KeyError('rank')" in report.message
 
 
 def test_a_coordinator_that_was_paused_blames_no_agent(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -31,7 +31,7 @@ def test_a_retry_is_a_new_job_that_continues_from_the_newest_checkpoint(place: P
     assert (ended.state, ended.best_step, ended.failures) == (JobState.SUCCEEDED, 100, ())
     assert place.cluster.secrets[f"{child.id}.1"] == {"TOKEN": "hunter2"}
     messages = [e.message for e in place.store.events(child.id, 200, None)[0]]
-    assert f"resuming from the checkpoint of step {parent.checkpoint_step}" in messages
+    assert f"starting on node0, from the checkpoint of step {parent.checkpoint_step}" in messages
     assert place.service.job(parent.id) == parent
     second, created = place.submission.retry(parent.id)
     assert (created, second.id != child.id) == (True, True)
@@ -160,7 +160,7 @@ def test_a_job_starts_from_a_checkpoint_of_another(place: Place) -> None:
         place.look(90)
         assert (place.service.job(job.id).state, place.service.job(job.id).best_step) == (JobState.SUCCEEDED, 100)
         messages = [e.message for e in place.store.events(job.id, 200, None)[0]]
-        assert f"resuming from the checkpoint of step {source.checkpoint_step}" in messages
+        assert f"starting on node0, from the checkpoint of step {source.checkpoint_step}" in messages
         place.deletion.delete(job.id)  # else it is the newest of that name
     older = place.validator.starts_from(spec(start_from={"job": source.id, "step": 20}))
     assert older is not None

@@ -85,7 +85,7 @@ def test_suspend_and_resume_are_idempotent_and_lose_no_step(place: Place) -> Non
     assert (ended.state, ended.attempt, ended.best_step, ended.failures) == (JobState.SUCCEEDED, 2, 60, ())
     events = place.store.events(job.id, 200, None)[0]
     assert [e.reason for e in events if e.message.startswith("KeepStep ")] == ["Requested", "Requested"]
-    assert f"resuming from the checkpoint of step {rests.best_step}" in [e.message for e in events]
+    assert f"starting on node0, from the checkpoint of step {rests.best_step}" in [e.message for e in events]
 
 
 @pytest.mark.exhaustive

@@ -43,7 +43,8 @@ def test_a_rank_gives_only_its_own_reasons_and_short_texts(tmp_path: Path) -> No
     found = run_rank(tmp_path, script).context.notes
     assert [reason for _, reason, text in found if "xxx" in text] == ["StateChanged"]
     assert sum("may not give its reason" in text for _, _, text in found) == 3
-    assert max(len(text) for _, _, text in found) == 4000
+    longest = max((text for _, _, text in found), key=len)
+    assert (len(longest), longest[0], longest[-1]) == (4002, '"', '"')
 
 
 @pytest.mark.slow
