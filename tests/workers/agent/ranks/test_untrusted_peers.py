@@ -216,7 +216,7 @@ def test_another_user_cannot_join_through_the_store_that_waits_for_the_next_gene
             (one.work / "go").touch()
             await one.until(lambda: all("weights 42.0" in log(one, rank) for rank in (0, 1)))
             refused = "connected to the ranks' rendezvous store. KeepStep refused the connection, so it got nothing"
-            assert untrusted_peers(one) == [f'"user {NOBODY} of this machine {refused}"']
+            assert untrusted_peers(one) == [f'"user {NOBODY} of this machine {refused}']
 
     asyncio.run(run())
 
@@ -239,6 +239,6 @@ def test_another_user_at_the_port_of_gloo_is_cut_off_before_the_script_gets_its_
                 theirs = [each for each in tcp_sockets.iter_tcp_sockets() if each.user == NOBODY and each.remote[1] == port]
                 assert [each.state == tcp_sockets.ESTABLISHED for each in theirs] in ([False], [])
             cut = "connected to the port of a process group. KeepStep cut the connection before the rank sent any state"
-            assert untrusted_peers(one) == [f'"user {NOBODY} of this machine {cut}"']
+            assert untrusted_peers(one) == [f'"user {NOBODY} of this machine {cut}']
 
     asyncio.run(run())
