@@ -73,11 +73,11 @@ class Network(nn.Module):
     def __init__(self):
         super().__init__()
         self.embedding, self.block, self.head = nn.Embedding(11, 6), Block(6, 6), nn.Linear(6, 11)
-        self.statistics = nn.BatchNorm1d(5, affine=False)
+        self.statistics = nn.BatchNorm1d(1, affine=False) if sharding == "ddp" else nn.Identity()
         self.unused = nn.SyncBatchNorm(1, affine=False) if "sync_batch_norm" in options else None
 
     def forward(self, number, input_ids, labels, **kwargs):
-        self.statistics(input_ids.float())
+        self.statistics(input_ids.float()[:, None])
         logits = self.head(self.block(self.embedding(input_ids)).tanh())
         total = nn.functional.cross_entropy(logits.flatten(0, 1), labels.flatten(), reduction="sum")
         return {"loss": total / kwargs.get("num_items_in_batch", (labels >= 0).sum())}
