@@ -19,7 +19,7 @@ from orchestrator.status.rules.report import StatusInput, StatusItem, sum_up
 from tests.orchestrator import make
 from tests.orchestrator.make import NOW
 from tests.orchestrator.nodes.fleet import PASSED, Fleet, failure, fatal_fault
-from tests.orchestrator.nodes.test_repairs import Site
+from tests.orchestrator.nodes.site import Site
 from workers.contract.health import HealthReport
 from workers.contract.messages import FollowUp, Incident
 from workers.contract.protection import ProtectionState, Rollback
