@@ -198,12 +198,19 @@ def name_closed_nodes(
         suitable = {node.id for node in cluster.nodes or () if _is_suitable(node, requirements)}
         return bool(suitable) and suitable <= cluster.nodes_in_check
 
+    returning = {node.name for node in cluster.returning_nodes}
+    lost_nodes = {
+        job.id: incident.blamed_node_name for job in cluster.jobs for incident in job.open_incidents
+    }
     explained = dict(answers)
     for request in requests:
         answer = answers.get(request.id)
         if isinstance(answer, WaitExplanation):
             message = describe_closed(request.requirements) + answer.message
-            if answer.reason == Reason.WAITING_FOR_ROOM and are_all_in_check(request.requirements):
+            lacks_room = answer.reason == Reason.WAITING_FOR_ROOM and answer.claim is None
+            if lacks_room and lost_nodes.get(request.id) in returning:
+                message = f"waiting for the repair of {lost_nodes[request.id]}, or for another node"
+            elif lacks_room and are_all_in_check(request.requirements):
                 message = "waiting for the nodes' health check"
             explained[request.id] = answer._replace(message=message)
     return explained

@@ -12,9 +12,11 @@ from orchestrator.jobs.model.entities import ClusterView
 from orchestrator.jobs.model.states import AttemptState, JobState
 from orchestrator.nodes.model.node import DesiredNodeState
 from orchestrator.nodes.rules import operator_requests, repairs
+from orchestrator.nodes.rules.availability import apply_cordons
 from orchestrator.nodes.rules.tenants import list_tenants
+from orchestrator.scheduling.rules.queue import decide_queue
 from tests.orchestrator.make import NOW, attempt, job, spec
-from tests.orchestrator.nodes.fleet import FAILED, PASSED, Fleet, fatal_fault, fault
+from tests.orchestrator.nodes.fleet import FAILED, PASSED, Fleet, failure, fatal_fault, fault
 from tests.orchestrator.nodes.site import XID, Site
 from workers.contract.health import GPU_DRILL, SITE_CHECK, HealthAction, Remedy, RepairOrder
 from workers.contract.messages import RankReport, RankState
@@ -319,3 +321,9 @@ def test_no_later_job_takes_the_other_nodes_of_a_job_that_waits_for_a_repair(rep
 def test_later_jobs_get_the_other_nodes_once_the_repair_has_failed(repairing: Site) -> None:
     repairing.end_command(1)
     assert repairing.start_jobs() == ["small"]
+
+
+def test_a_job_that_has_lost_the_node_says_that_it_waits_for_the_repair(repairing: Site) -> None:
+    waiting = job(spec=spec(resources={"nodes": 3}), open_incidents=(failure("a", blamed_node_name="n0"),))
+    cluster = apply_cordons(ClusterView((waiting,), {}, {}, (*repairing.nodes.values(),)), repairing.records, repairing.now)
+    assert decide_queue(cluster, [waiting], NOW).answers[waiting.id].message == "waiting for the repair of n0, or for another node"
