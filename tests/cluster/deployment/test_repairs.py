@@ -87,6 +87,17 @@ def read_weights(job: Job) -> str:
     return re.findall(r"weights=(\w+)", job.log(0))[-1]
 
 
+def test_a_check_that_fails_on_all_machines_reboots_none(cluster: HealingCluster) -> None:
+    """This comes first, because a node that has had many faults stays out for longer."""
+    repairs_before = cluster.repairs
+    (cluster.hosts.shared / "broken").write_text("/data is not mounted\n")
+    wait_for("both ask for a person", lambda: all(node["repair"] == "blocked" for node in cluster.get("/nodes")["items"]), LIMIT_S)
+    assert "/data is not mounted" in cluster.get("/status")["needs_action"][0]["message"]
+    (cluster.hosts.shared / "broken").unlink()
+    wait_for("both are back", lambda: all(node["takes_jobs"] for node in cluster.get("/nodes")["items"]), LIMIT_S)
+    assert cluster.repairs == repairs_before
+
+
 @pytest.mark.parametrize("faults", [2, pytest.param(10, marks=pytest.mark.soak)])
 def test_jobs_train_through_gpu_faults_without_a_person(cluster: HealingCluster, faults: int) -> None:
     (cluster.hosts.shared / "hurry").unlink(missing_ok=True)
@@ -115,13 +126,3 @@ def test_jobs_train_through_gpu_faults_without_a_person(cluster: HealingCluster,
     assert cluster.crashes == {"waiting", "evacuating", "running", "verifying"}
     for job in (ddp, mirrored):
         assert [incident["cause"] for incident in job.items("incidents")] == ["hardware"] * faults
-
-
-def test_a_check_that_fails_on_all_machines_reboots_none(cluster: HealingCluster) -> None:
-    repairs_before = cluster.repairs
-    (cluster.hosts.shared / "broken").write_text("/data is not mounted\n")
-    wait_for("both ask for a person", lambda: all(node["repair"] == "blocked" for node in cluster.get("/nodes")["items"]), LIMIT_S)
-    assert "/data is not mounted" in cluster.get("/status")["needs_action"][0]["message"]
-    (cluster.hosts.shared / "broken").unlink()
-    wait_for("both are back", lambda: all(node["takes_jobs"] for node in cluster.get("/nodes")["items"]), LIMIT_S)
-    assert cluster.repairs == repairs_before
