@@ -31,7 +31,7 @@ def list_job_facts(
     facts = [
         ("job", f"{job['name']} ({job['id']})"),
         ("state", job["state"]),
-        ("reason", ": ".join(filter(None, (job["reason"], job["message"])))),
+        ("reason", _describe_reason(job)),
         *(("warning", text) for text in show.format_warnings(job["warnings"])),
         *_describe_progress(job, ranks),
         *_describe_times(job),
@@ -100,6 +100,11 @@ def _describe_times(job: Job) -> FactRows:
     reports_steps = job["best_step"] is not None
     if job["state"] == "RUNNING" and reports_steps and not job["spec"]["success"]["steps"]:
         yield "will end", "unknown; set `success.steps` in the job spec to get an estimate"
+
+
+def _describe_reason(job: Job) -> str:
+    reason, message = job["reason"], job["message"]
+    return reason if message in ("", reason.lower()) else f"{reason}: {message}"
 
 
 def _describe_nodes(job: Job, ranks: Sequence[Rank]) -> str:

@@ -60,7 +60,7 @@ def describe_outages(outages: Sequence[JobOutage], nodes: Sequence[str], now: fl
             verb = "has been waiting for a node"
         return f"{job.name} {verb} for {_format_seconds(now - last.at)}."
     lost_s = sum(max(one.recovery_seconds or 0.0 for one in each.incidents) for each in outages)
-    times = f" {len(outages)} times" if len(outages) > 1 else ""
+    times = format_times(len(outages))
     protection = job.protection.report
     if protection and protection.level is ProtectionLevel.NONE:
         return f"{job.name} started over{times}, because it has no protection."
@@ -68,6 +68,11 @@ def describe_outages(outages: Sequence[JobOutage], nodes: Sequence[str], now: fl
     if last.node and nodes and last.node not in nodes and not times:
         verb = f"moved to {format_names(nodes)}"
     return f"{job.name} {verb} and lost {_format_seconds(lost_s)}."
+
+
+def format_times(count: int) -> str:
+    """Return what follows a verb that has happened so often."""
+    return f" {count} times" if count > 1 else ""
 
 
 def _format_seconds(seconds: float) -> str:

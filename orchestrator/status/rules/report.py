@@ -12,7 +12,7 @@ from dataclasses import dataclass, field, replace
 from typing import TypeVar
 from urllib.parse import quote
 
-from keepstep.common.formatting.units import format_names, format_quantity
+from keepstep.common.formatting.units import format_names, format_quantity, join_sentences
 from orchestrator.accounts.model.projects import Project
 from orchestrator.jobs.model.entities import Job, JobEvent
 from orchestrator.jobs.model.states import JobState
@@ -21,7 +21,12 @@ from orchestrator.nodes.model.repairs import RepairState
 from orchestrator.nodes.rules.advice import NodeAdvice
 from orchestrator.nodes.rules.repairs import choose_remedy
 from orchestrator.status.rules.job_needs import JobNeed, excerpt, find_job_need
-from orchestrator.status.rules.outages import JobOutage, describe_outages, list_outages
+from orchestrator.status.rules.outages import (
+    JobOutage,
+    describe_outages,
+    format_times,
+    list_outages,
+)
 from workers.contract.messages import Incident
 from workers.policy.model.causes import publish_cause
 
@@ -137,15 +142,23 @@ def _report_node(
 
 
 def _describe_past_faults(record: NodeRecord, faults: Sequence[NodeEventRecord]) -> str:
+    """Return sentences on a node's repairs or else its newest fault, and on its losses."""
     cured = [
         repair.fault
         for repair in record.repairs
         if repair.state is RepairState.SUCCEEDED and repair.entered_at > faults[0].at
     ]
-    if not cured:
-        return f"Its fault is over. It was: {faults[-1].message.rstrip('.')}."
-    times = f" {len(cured)} times" if len(cured) > 1 else ""
-    return f"KeepStep repaired it{times} ({format_names([*dict.fromkeys(cured)])})."
+    cordons = [event for event in faults if event.reason != NodeReason.LOST]
+    loss_count = len(faults) - len(cordons)
+    fault = loss = ""
+    if cured:
+        labels = format_names([*dict.fromkeys(cured)])
+        fault = f"KeepStep repaired it{format_times(len(cured))} ({labels})"
+    elif cordons:
+        fault = f"this fault is over: {cordons[-1].message}"
+    if loss_count:
+        loss = f"it {'also ' if fault else ''}dropped out of the cluster{format_times(loss_count)}"
+    return join_sentences(fault, loss)
 
 
 def _add_jobs(

@@ -175,6 +175,15 @@ def test_a_repaired_node_asks_for_nothing() -> None:
     assert (needs, item.message) == ([], "n0 is back in service. KeepStep repaired it (XID 79).")
 
 
+def test_a_repair_does_not_hide_a_later_loss_of_the_node() -> None:
+    site = Site()
+    site.go_through_repair()
+    site.switch_off()
+    site.switch_on()
+    _, (item,) = report(site)
+    assert item.message.endswith("KeepStep repaired it (XID 79). It also dropped out of the cluster.")
+
+
 def test_a_bad_night_of_a_large_cluster_stays_one_screen() -> None:
     fleet = Fleet(128)
     fleet.reports |= {f"n{n}": HealthReport((fatal_fault(type=f"Rule{n % 10}"),), "", NOW) for n in range(40)}

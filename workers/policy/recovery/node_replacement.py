@@ -212,6 +212,8 @@ def _activate_nodes(group: Group, chosen: ActiveNodes, now: float) -> Group:
     incoming = [place for place in chosen if place not in staying]
     action = FollowUp.REPLACE
     text = f"moved from {_join_labels(outgoing)} to {_join_labels(incoming)}"
+    if _join_labels(outgoing) == _join_labels(incoming):
+        text = f"node {_join_labels(incoming)} is back"
     if len(chosen) != len(before):
         action = FollowUp.RESIZE
         changes = (("without", outgoing), ("with", incoming))
