@@ -32,7 +32,7 @@ from keepstep.cli.commands.options import (
 )
 from keepstep.cli.output import show
 from keepstep.cli.output.follow import follow_logs
-from keepstep.client.client import Client
+from keepstep.client.client import FINAL, Client
 from keepstep.client.errors import BadInput, ServerDown
 from keepstep.common.formatting.speed import format_speed
 from keepstep.common.formatting.units import format_names, format_quantity
@@ -567,8 +567,11 @@ def cancel(
         _print_affected_jobs(job_ids, "cancel requested for", as_json)
         return
     # Find all first, so that a misspelled name cancels nothing.
-    for job_id in [client.get(job)["id"] for job in jobs] if len(jobs) > 1 else jobs:
-        changed = client.cancel(job_id, grace, force)
+    for found in [client.get(job) for job in jobs]:
+        if len(jobs) > 1 and found["state"] in FINAL:
+            show.print_remark(f"{found['name']} has ended already: {found['state']}")
+            continue
+        changed = client.cancel(found["id"], grace, force)
         _print_request_result(
             changed, "cancel requested; the job is still", as_json, goal_state="CANCELLED"
         )

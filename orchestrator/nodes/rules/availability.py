@@ -221,7 +221,9 @@ def _describe_closed_nodes(nodes: Sequence[Node], cluster: ClusterView) -> str:
     names_by_state: dict[str, dict[str, None]] = {}
     returning = {node.name for node in cluster.returning_nodes}
     for node in nodes:
-        if node.name in returning:
+        if cluster.repair_by_node.get(node.id, node.name) != node.name:
+            state = f"closed while KeepStep repairs {cluster.repair_by_node[node.id]}"
+        elif node.name in returning:
             state = "out for a repair"
         elif node.shuts_down:
             state = "shutting down"

@@ -168,13 +168,19 @@ def _add_jobs(
     by_job = [*group_by(outages, lambda outage: outage.job.id).values()]
     by_job.sort(key=lambda own: own[-1].is_over)
     sentences = [
-        describe_outages(own, world.node_names.get(own[0].job.id, ()), now)
-        for own in by_job[:MAX_ALIKE]
+        describe_outages(own, _list_nodes_after(own[-1], world), now) for own in by_job[:MAX_ALIKE]
     ]
     if len(by_job) > MAX_ALIKE:
         sentences.append(f"It hit {format_quantity(len(by_job) - MAX_ALIKE, 'more job')}.")
     job_ids = tuple(own[0].job.id for own in by_job)
     return replace(item, message=" ".join([item.message, *sentences]), job_ids=job_ids)
+
+
+def _list_nodes_after(outage: JobOutage, world: StatusInput) -> Sequence[str]:
+    """Return the job's nodes, unless a later failure may have moved it again."""
+    job_id, at = outage.job.id, outage.incidents[-1].at
+    has_failed_again = any(one.job_id == job_id and one.at > at for one in world.incidents)
+    return () if has_failed_again else world.node_names.get(job_id, ())
 
 
 def _report_outages(outages: Sequence[JobOutage], world: StatusInput, now: float) -> StatusItem:

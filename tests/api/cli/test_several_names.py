@@ -26,6 +26,14 @@ def test_cancel_takes_several_jobs(server: Running) -> None:
     assert [job["name"] for job in Client().list("CANCELLED")] == ["c", "a"]
 
 
+def test_cancel_goes_on_after_a_job_that_has_ended(server: Running) -> None:
+    ended = trained(server, state=JobState.SUCCEEDED, ended_at=server.control.clock.now())
+    server.submit(name="a")
+    keepstep("cancel", ended.id, "a")
+    server.control.reconciler.once()
+    assert [job["name"] for job in Client().list("CANCELLED")] == ["a"]
+
+
 def test_a_misspelled_job_cancels_none(server: Running) -> None:
     server.submit(name="a")
     assert keepstep("cancel", "a", "typo").returncode == 2
