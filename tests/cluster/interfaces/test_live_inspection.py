@@ -59,15 +59,15 @@ def test_a_job_without_a_file_can_be_inspected(server: Server, tmp_path: Path) -
         assert (
             subprocess.check_output(keepstep("job stacks", "waits"), text=True) == "ranks 0-1\n  main thread\n    <module> (waits.py:2)\n"
         )
-        command = keepstep("job", "exec", job, "--rank", "1", "--", "sh", "-c", f"cat; echo $RANK $KEY >&2; exit 7 # {SECRET}")
+        command = keepstep("job exec", job, "--rank", "1", "--", "sh", "-c", f"cat; echo $RANK $KEY >&2; exit 7 # {SECRET}")
         done = subprocess.run(command, input=bytes(range(256)) * 1000, capture_output=True, check=False)
         assert (done.returncode, done.stderr, done.stdout == bytes(range(256)) * 1000) == (7, b"1 ***\n", True)
-        assert_a_shell_works(keepstep("job", "exec", job))
+        assert_a_shell_works(keepstep("job exec", job))
         assert [event["message"] for event in client.events(job) if event["reason"] == "Requested"] == [
             "a user ran a command beside rank 1: sh -c 'cat; echo $RANK $KEY >&2; exit 7 # ***'",
             "a user opened a shell beside rank 0",
         ]
-        assert_ctrl_c_interrupts_and_then_kills(keepstep("job", "exec", job))
+        assert_ctrl_c_interrupts_and_then_kills(keepstep("job exec", job))
         with pytest.raises(ApiError, match="has ranks 0 to 1"):
             client.exec(job, rank=2)
         assert client.incidents(job) == []

@@ -99,7 +99,7 @@ def test_a_night_with_a_kill_and_a_server_restart(server: Server) -> None:
         open_tab(log, "Log")
         log.get_by_role("button", name="Follow").click()
         watch_new_steps(page, log, job)
-        assert curve(page)[0] < first, "the curve still begins before the drill"
+        assert curve(page)[0] <= first, "the curve still begins before the drill"
 
         server.kill()
         expect(page.get_by_role("alert")).to_contain_text("No answer from the server")

@@ -78,7 +78,7 @@ def test_a_silent_script_without_steps_frees_its_nodes_between_tries(server: Ser
     server.post(f"/jobs/{job.id}/cancel")
     job.wait()
     assert [(i["cause"], i["action"]) for i in incidents[:3]] == [("hang", "restart_in_place")] * 2 + [("hang", "relaunch")]
-    assert "no log output and no CPU time for " in incidents[0]["message"]
+    assert "no log output and no CPU time for " in incidents[0]["evidence"]
     assert "limit is 1 s, set by timeouts.silence_s" in incidents[0]["message"]
     assert "<module> (train.py:3)" in incidents[0]["excerpt"]
 

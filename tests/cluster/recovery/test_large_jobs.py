@@ -104,7 +104,7 @@ def test_flipped_bits_and_two_nodes_of_one_group(tmp_path: Path) -> None:
         assert source_after(job, damage_a_slot) == "peer"
         assert source_after(job, damage_parity) == "storage"
         assert source_after(job, partial(kill_nodes_of, job, 1, 2)) == "storage"
-        assert any("ranks 1 to 2 at" in message for message in job.messages("StateUnusable", "parity"))
+        assert any("ranks 1 to 2 at" in message for message in job.messages("StateUnusable", "back each other up"))
         assert_exact(job)
 
 
