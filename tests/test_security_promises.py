@@ -151,7 +151,8 @@ PROMISES = {
         "orchestrator/jobs/loop/test_hostile_reports.py::test_a_job_that_lies_stops_at_its_cost_limit",
         "orchestrator/jobs/loop/test_hostile_reports.py::test_a_job_cannot_forge_events_or_audit_entries",
         "orchestrator/jobs/loop/test_hostile_reports.py::test_a_flood_of_events_is_stopped",
-        "api/pages/test_job_text.py::test_each_text_of_a_job_is_marked",
+        "orchestrator/jobs/loop/test_hostile_reports.py::test_a_notification_quotes_little_of_a_job_and_says_so",
+        "workers/agent/ranks/test_hostile_ranks.py::test_a_rank_gives_only_its_own_reasons_and_short_texts",
     ],
 }
 
