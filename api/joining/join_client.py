@@ -85,7 +85,7 @@ def _check_machine(facts: messages.ServerFacts, machine: MachineOptions) -> list
 
 
 def check_mount(url: str) -> str:
-    """Check that this machine can write in the storage, and that it is no bare mount point.
+    """Check that this machine can write to the storage, and that the storage is mounted.
 
     A copy would pass. The server finds that out before it gives the node a job.
     """

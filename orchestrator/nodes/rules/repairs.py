@@ -37,7 +37,7 @@ from workers.contract.health import (
 
 MOVE_S = 300.0  # for the jobs of a draining node to move, before they must save and leave
 EVACUATE_S = 1800.0  # for them to leave, while the others wait; 1 TB takes 17 minutes to save
-SITE_FAULT_S = 300.0  # a site check that fails for less is no reason to reboot
+SITE_FAULT_S = 300.0  # a site check must fail for this long before a reboot
 COMMAND_S = 600.0  # for the command to end, or to stop the node
 AWAY_S = 1800.0  # for the node to come back; large GPU servers boot for a quarter of an hour
 CURE_S = 300.0  # for the faults to end afterwards

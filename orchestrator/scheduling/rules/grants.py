@@ -298,7 +298,7 @@ def _apply_eviction(
 def _vacate_for_repair(
     attempt: Attempt, report: NodeReport, repair_by_node: Mapping[str, str]
 ) -> Vacate | None:
-    """Return the request to save and end, if a repair may reboot a node that is no mere spare."""
+    """Return the request to save and end, if a repair may reboot a node that trains."""
     for place in attempt.nodes:
         if place.node_id in repair_by_node and place.index not in report.idle:
             return Vacate(f"KeepStep repairs node {repair_by_node[place.node_id]}", whole=True)
