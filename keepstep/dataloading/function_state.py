@@ -29,9 +29,9 @@ from types import (
 from typing import Any
 
 import torch
-import xxhash
 
 from keepstep.state.arrays import isinstance_by_name
+from keepstep.system.xxh3 import Xxh3
 
 MAX_BYTES = 32 << 20
 # Their globals and classes remember no samples. Their objects may.
@@ -89,7 +89,7 @@ class _DigestSink:
     """A file for pickle that only hashes. Raises OverflowError beyond ``MAX_BYTES``."""
 
     def __init__(self) -> None:
-        self.hash = xxhash.xxh3_64()
+        self.hash = Xxh3()
         self.size = 0
 
     def write(self, data: Any) -> None:

@@ -24,10 +24,10 @@ from typing import Any, NamedTuple
 
 import numpy as np
 import pyarrow as pa
-import xxhash
 from datasets.iterable_dataset import BufferShuffledExamplesIterable
 
 from keepstep.dataloading.checksums import SeekFailed, update_checksum
+from keepstep.system.xxh3 import Xxh3
 
 _ROUND_COLUMN = "keepstep round"  # a column, only inside the buffer
 _STAND_IN = -1  # in place of a round's number
@@ -306,7 +306,7 @@ def _mark_rows(table: pa.Table, round_number: int) -> pa.Table:
 def _hash_rows(table: pa.Table) -> list[int]:
     """Hash a copy of the rows, because the buffers of a slice also hold its neighbors."""
     return [
-        xxhash.xxh3_64_intdigest(batch.serialize())
+        Xxh3(batch.serialize()).intdigest()
         for batch in table.take(np.arange(len(table))).combine_chunks().to_batches()
     ]
 

@@ -25,7 +25,14 @@ EXIT_SIGNAL = signal.SIGRTMIN + 1
 HANG_SIGNAL = signal.SIGRTMIN + 2
 EXHAUST_MEMORY_SIGNAL = signal.SIGRTMIN + 3
 MEMORY_ERROR_SIGNAL = signal.SIGRTMIN + 4
-SIGNALS = {"kill": signal.SIGKILL, "stop": signal.SIGSTOP, "exit": EXIT_SIGNAL, "hang": HANG_SIGNAL}
+REHEARSAL = "rehearsal"
+SIGNALS = {
+    "kill": signal.SIGKILL,
+    REHEARSAL: signal.SIGKILL,
+    "stop": signal.SIGSTOP,
+    "exit": EXIT_SIGNAL,
+    "hang": HANG_SIGNAL,
+}
 DRILL_CGROUP_BYTES = 64 << 20  # memory limit of the oom drill's cgroup
 ALLOCATED_BYTES = 4 * DRILL_CGROUP_BYTES
 

@@ -31,3 +31,8 @@ DEEPSPEED_LAUNCH = LibraryPatch(
     "take the place of a `deepspeed` that the job's command starts",
     {"runner": "main(args)"},
 )
+GROUP_CLAIMS = LibraryPatch(
+    "torch.group_claims",
+    "refuse a second training with the same ranks",
+    {"c10d": "_new_process_group_helper(group_size, group_rank) is_initialized"},
+)

@@ -24,6 +24,12 @@ FIT_LOOP = LibraryPatch(
         ),
     },
 )
+SAVED_CONFIG = LibraryPatch(
+    "lightning.saved_config",
+    "let LightningCLI replace the configuration file of its first start",
+    {"SaveConfigCallback": "setup", "lightning/pytorch/cli.py": "overwrite"},
+    optional=True,
+)
 NODE_COUNT = LibraryPatch(
     "lightning.node_count",
     "lower num_nodes in a job that has shrunk",

@@ -95,6 +95,14 @@ class NodeFiles:
         """A second status page, for a script that reports no steps itself."""
         return self.shm / f"counted-{rank}"
 
+    def learning_rates(self, rank: int) -> Path:
+        """The rates of the newest updates of a script that reports no steps itself."""
+        return self.shm / f"rates-{rank}"
+
+    def trainer_checkpoint(self, generation: int) -> Path:
+        """Exists once a trainer without snapshots has saved a checkpoint of its own."""
+        return self.shm / f"trainer-checkpoint-{generation}"
+
     def protection(self, rank: int) -> Path:
         """Exists while the rank trains with less than snapshots, and knows why."""
         return self.shm / f"protection-{rank}.json"

@@ -66,7 +66,7 @@ class Reason(StrEnum):
 
     # FAILED
     USER_ERROR = "UserError"
-    """the script keeps failing, or has less than `restart.min_protection`"""
+    """the script keeps failing, fails its rehearsal, or has less than `restart.min_protection`"""
     INCOMPLETE = "Incomplete"
     """all ranks exited with code 0 before the job met its `success` condition"""
     NON_FINITE = "NonFinite"
@@ -99,6 +99,8 @@ class EventReason(StrEnum):
     """training reached a new step after a failure. The message says what that has cost"""
     STARTED_OVER = "StartedOver"
     """a restart began the training again, or may have"""
+    REHEARSED = "Rehearsed"
+    """whether the job has resumed after the kill that `rehearse` asks for"""
     PREEMPTING = "Preempting"
     """other jobs make room for this one"""
 
@@ -204,6 +206,7 @@ LOG_REASONS = (
     Reason.RECOVERING,
     EventReason.NODES_CHANGED,
     EventReason.RECOVERED,
+    EventReason.REHEARSED,
     Reason.PREEMPTED,
     Reason.TAKEN_DOWN,
     Reason.SUSPENDED,

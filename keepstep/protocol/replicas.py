@@ -12,10 +12,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated, Any
 
-import xxhash
-
 from keepstep.protocol.node_files import NodeFiles, read_rank_json, write_atomically
 from keepstep.protocol.sanitizing import ValueLimits
+from keepstep.system.xxh3 import Xxh3
 
 # Replicas are compared at these steps of each stage. Local SGD cannot average at both, because they
 # have no common divisor.
@@ -36,7 +35,7 @@ RankDigests = tuple[tuple[ReplicaDigest, tuple[int, ...]], ...]  # each digest w
 
 
 def digest_bytes(data: Any) -> int:
-    return xxhash.xxh3_64_intdigest(data) >> 11  # keep the 53 bits that JSON carries exactly
+    return Xxh3(data).intdigest() >> 11  # keep the 53 bits that JSON carries exactly
 
 
 def group_ranks(pairs: Iterable[tuple[ReplicaDigest, int]]) -> RankDigests:

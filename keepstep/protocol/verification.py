@@ -7,6 +7,7 @@ the file, and digest its samples.
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
 import struct
@@ -15,11 +16,10 @@ from functools import lru_cache
 from pathlib import Path
 from typing import Annotated
 
-import xxhash
-
-from keepstep.protocol.node_files import NodeFiles, read_rank_file, read_rank_json
+from keepstep.protocol.node_files import NodeFiles, read_rank_file, read_rank_json, write_atomically
 from keepstep.protocol.sanitizing import ValueLimits, parse_json, sanitize
 from keepstep.system.compat import StrEnum
+from keepstep.system.xxh3 import Xxh3
 
 # A rank keeps sketches for the three snapshots that it may hold, for the one that it is taking, and
 # for its newest checkpoint.
@@ -82,7 +82,7 @@ class SketchFile:
 
     def pack(self) -> bytes:
         content = json.dumps(vars(self.header)).encode() + b"\n" + self.body
-        return _PREFIX.pack(len(content), xxhash.xxh3_64_intdigest(content)) + content
+        return _PREFIX.pack(len(content), Xxh3(content).intdigest()) + content
 
 
 def parse_sketch(data: bytes) -> SketchFile | None:
@@ -90,7 +90,7 @@ def parse_sketch(data: bytes) -> SketchFile | None:
     try:
         size, checksum = _PREFIX.unpack_from(data)
         content = data[_PREFIX.size : _PREFIX.size + size]
-        if xxhash.xxh3_64_intdigest(content) != checksum:
+        if Xxh3(content).intdigest() != checksum:
             return None
         header_json, _, body = content.partition(b"\n")
         # ``sanitize`` leaves out invalid parts of the header, and raises ValueError if nothing is
@@ -138,6 +138,11 @@ def write_sketch(shm: Path, rank: int, slot: int, sketch: SketchFile) -> None:
         os.pwrite(file, sketch.pack(), 0)
     finally:
         os.close(file)
+
+
+def write_verdict(shm: Path, rank: int, verdict: StepVerdict) -> None:
+    with contextlib.suppress(OSError):  # then the coordinator reports that there is none
+        write_atomically(NodeFiles(shm).verification(rank), json.dumps(vars(verdict)).encode())
 
 
 def read_verdict(shm: Path, rank: int, generation: int) -> StepVerdict | None:

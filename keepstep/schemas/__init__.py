@@ -52,6 +52,7 @@ from keepstep.schemas.jobs import (
     Rank,
     RankPhase,
     RankState,
+    Rehearsal,
     StepShares,
 )
 from keepstep.schemas.live import Exec, ExecInput, ExecOutput, Stack
@@ -133,6 +134,7 @@ __all__ = [
     "Rank",
     "RankPhase",
     "RankState",
+    "Rehearsal",
     "Source",
     "Stack",
     "Status",

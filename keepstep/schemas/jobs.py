@@ -52,6 +52,17 @@ class CheckpointProgress(TypedDict):
     total_bytes: int
 
 
+class Rehearsal(TypedDict):
+    """The result of the kill that `rehearse` asks for."""
+
+    verdict: Literal["exact", "close", "unverified", "differs"] | None
+    """As for an incident's `verification`, but `differs` also covers a script that cannot resume
+    at all. null until it is known.
+    """
+    message: str
+    """Whether the job has resumed, and how that was checked. Parts in quotes come from the job."""
+
+
 class Loss(TypedDict):
     """The work that a failure would cost now."""
 
@@ -199,12 +210,16 @@ class Job(TypedDict):
     """From where the job goes on after a failure. null until that is known. It stays after the job
     has ended.
     """
+    protection_tested: bool
+    """Whether a restart of this job has worked, as far as KeepStep can tell."""
     protection_reason: str | None
     """Why it has this level. The text comes from the job."""
     protection_cost: str | None
     """What saving costs and what a failure would cost, in words. See also `rank_loss`."""
     protection_remedy: str | None
     """The change that would raise the level. null if there is none. The text comes from the job."""
+    rehearsal: Rehearsal | None
+    """null unless the job spec has `rehearse`."""
     rank_loss: Loss | None
     """What it would cost if a rank failed now. null unless the job is training and has a step, and
     with `own_checkpoints`.

@@ -1,9 +1,8 @@
-"""The study ``resume``: kill a rank of one trial, and read the server's verification. PURE."""
+"""The study ``resume``: rehearse one trial, and read the server's verdict. PURE."""
 
 from __future__ import annotations
 
-from keepstep.protocol.reasons import EventReason, Reason
-from keepstep.protocol.sanitizing import quote_job_text
+from keepstep.protocol.reasons import EventReason
 from keepstep.studies.findings import Findings
 from keepstep.studies.study import Spec, Study, change_sections
 from keepstep.studies.trial import Trial
@@ -44,31 +43,10 @@ def _plan_killed_trial(study: Study, steps: int) -> Spec:
 
 def judge_kill(trial: Trial) -> tuple[str, str]:
     """Return the verdict on a killed trial, and why: "exact", "close", "differs" or "unknown"."""
-    kill = trial.kill
-    if kill and trial.failure and trial.job["reason"] in (Reason.USER_ERROR, Reason.BUDGET_SPENT):
-        return "differs", f"The script fails after a restart. {trial.failure}"
-    if trial.failure:
-        return "unknown", trial.failure
-    if kill is None:
-        return "unknown", (
-            f"The script ended or restarted before its kill, at step {trial.job['best_step']}. "
-            f"Let it train for at least {FEWEST_STEPS} steps, and check its events."
-        )
-    if kill["restored_from"] == "none":
-        return "differs", (
-            "KeepStep had no state to restore after the kill. "
-            "Pass your model, optimizer and data to `run.restore`."
-        )
-    after = f"After a kill at step {kill['last_step']}"
-    for reason in (EventReason.RESUME_DIFFERS, EventReason.LOOP_STARTS_OVER):
-        if text := trial.find_event(reason):
-            return "differs", f"{after}, training changed. {text}"
-    detail = quote_job_text(kill["verification_detail"]).rstrip(".")
-    if kill["verification"] not in ("exact", "close"):
-        return "unknown", f"{after}, KeepStep could not verify the resume. {detail}."
-    if kill["warnings"]:  # they name state that one step may not read
-        return "unknown", (
-            f"{after}, one repeated step matched, but later ones may not. "
-            f"Follow the warning {kill['warnings'][0]['reason']}."
-        )
-    return str(kill["verification"]), f"{after}, the job resumed. {detail}."
+    rehearsal = trial.job["rehearsal"]
+    verdict = rehearsal["verdict"] if rehearsal else None
+    if rehearsal is None or verdict is None:
+        return "unknown", trial.failure or "The trial ended before its rehearsal had a result."
+    if text := trial.find_event(EventReason.LOOP_STARTS_OVER):  # it may show only at the end
+        return "differs", f"After the kill, training changed. {text}"
+    return "unknown" if verdict == "unverified" else verdict, rehearsal["message"]

@@ -29,7 +29,7 @@ from keepstep.protocol.roles import is_serving_role
 from keepstep.studies import compare, precision, preflight, resume, scaling
 from keepstep.studies.findings import Findings, Report
 from keepstep.studies.study import MAX_NAME, Options, Reliability, Spec, StudiedJob, Study
-from keepstep.studies.trial import CurvePoint, NoAnswerError, Trial, find_first_step
+from keepstep.studies.trial import CurvePoint, NoAnswerError, Trial
 
 if TYPE_CHECKING:
     from keepstep.schemas import Job, Plan
@@ -205,14 +205,13 @@ class StudyRunner:
 
 
 class _Steering:
-    """Kills a rank of a running trial at its pause. Cancels the trial once it can show no more."""
+    """Cancels a running trial once it can show no more."""
 
     def __init__(self, client: Client, options: Options) -> None:
         self._client = client
         self._target = options.target
         self._curve: list[CurvePoint] = []
         self._silent_since: float | None = None
-        self._has_killed = False
 
     def steer(self, job: Job) -> None:
         trial = job["spec"]["trial"]
@@ -221,13 +220,14 @@ class _Steering:
         try:
             if self._is_silent(job) or (not trial["pauses"] and self._is_at_target(job)):
                 self._client.cancel(job["id"], force=True)
-            elif trial["pauses"] and job["generation"] == 0 and not self._has_killed:
-                self._kill_at_pause(job, find_first_step(job) + trial["pauses"][0])
         except ApiError as error:
             if error.problem["status"] != 409:  # the job has changed meanwhile, so look again
                 raise
 
     def _is_silent(self, job: Job) -> bool:
+        """A script without KeepStep's calls never ends its trial, but can still be rehearsed."""
+        if job["rehearsal"] and job["protection"] == "own_checkpoints":
+            return job["rehearsal"]["verdict"] is not None
         self._silent_since = self._silent_since or time.monotonic()
         waited_s = time.monotonic() - self._silent_since
         return not job["best_step"] and waited_s > job["spec"]["timeouts"]["start_s"]
@@ -238,13 +238,6 @@ class _Steering:
         next_step = self._curve[-1].step + 1 if self._curve else 0
         self._curve += _read_curve(self._client, job, self._target.metric, next_step)
         return bool(self._target.find_window(self._curve))
-
-    def _kill_at_pause(self, job: Job, step: int) -> None:
-        ranks = [one for one in self._client.ranks(job["id"]) if not is_serving_role(one["role"])]
-        # A rank that waits at a pause reports the phase "eval".
-        if ranks and all(one["phase"] == "eval" and (one["step"] or 0) >= step for one in ranks):
-            self._client.drill(job["id"], "kill", ranks[-1]["rank"])
-            self._has_killed = True
 
 
 def _read_curve(client: Client, job: Job, metric: str, from_step: int = 0) -> list[CurvePoint]:

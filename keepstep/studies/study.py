@@ -101,6 +101,7 @@ class Study:
             "name": f"{self.name[: MAX_NAME - 1 - len(suffix)]}-{suffix}",
             "trial": {"steps": self.options.steps, "seed": self.options.seed, **trial},
             "max_cost": None,
+            "rehearse": "pauses" in trial,  # the server kills a rank at the pause
             "success": {},
             "outputs": {},
             "checkpoint": {

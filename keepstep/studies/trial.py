@@ -156,10 +156,9 @@ class Trial:
     @property
     def is_reusable(self) -> bool:
         """Whether a later call of the study can use it, instead of running it again."""
-        trial = self.job["spec"]["trial"]
-        if trial and trial["pauses"]:  # an interrupted study may have missed its kill
-            was_disturbed_otherwise = self.kill is None and self.job["generation"] > 0
-            return self.job["state"] == "SUCCEEDED" and not was_disturbed_otherwise
+        rehearsal = self.job["rehearsal"]
+        if rehearsal:
+            return rehearsal["verdict"] is not None and self.job["state"] != "FAILED"
         return self.failure is None or self.job["reason"] == Reason.RUN_TIMEOUT
 
     def require_curve(self, metric: str) -> None:

@@ -115,7 +115,7 @@ class JobFileReader:
         self, root: LocalFolder, start: str, must_be_complete: bool
     ) -> Iterator[JobFileEntry]:
         """Yield the plain files that the script has written at or below ``start``."""
-        for path, info in walk_files(root, start, self._new_budget()):
+        for path, info in walk_files(root, start, self._new_budget(), skips_caches=True):
             # The walk yields a folder only if it cannot enter it.
             if must_be_complete and stat.S_ISDIR(info.st_mode):
                 raise StateError(

@@ -19,6 +19,7 @@ import uuid
 from collections.abc import Awaitable, Callable
 from typing import Any, TypeVar
 
+from keepstep.launcher.drills import REHEARSAL
 from keepstep.protocol.replicas import ArrayDigests, read_array_digests
 from keepstep.snapshot.formats.checkpoint_format import NodeShare
 from keepstep.snapshot.formats.slots import unpin_snapshots
@@ -58,6 +59,7 @@ from workers.contract.secrets import Secrets
 from workers.evidence.stacks import describe_ranks
 from workers.policy.model.actions import (
     AllowRestore,
+    KillRank,
     PauseRanks,
     StageCheckpoint,
     StopRanks,
@@ -205,6 +207,11 @@ class Agent:
         if order.generation == self.ranks.generation:
             self.ranks.terminate()
         return self.status()
+
+    @_handles(KillRank)
+    async def kill(self, order: KillRank) -> None:
+        if order.generation == self.ranks.generation and order.rank in self.ranks.pids():
+            self.ranks.drill(REHEARSAL, order.rank)
 
     @_handles(PauseRanks)
     async def pause(self, order: PauseRanks) -> None:

@@ -254,6 +254,7 @@ class GenerationController:
         # If the ranks restore a checkpoint, this names its copy in shared memory.
         staged = staged_name(order.restore.url) if order.restore.url else None
         self._ranks.launch(order, staged)
+        self._parts.files.on_ranks_launched(order.generation)
 
         self._remove_old_logs(order.generation)
         # The node of rank 0 serves the rendezvous store. Open that of the next generation in

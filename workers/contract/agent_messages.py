@@ -207,6 +207,16 @@ class StorageStatus:
 
 
 @dataclass(frozen=True)
+class ScriptCheckpointStatus:
+    """What the node of rank 0 knows about the script's own checkpoints, in this generation."""
+
+    path: str = ""  # from which the ranks have started
+    # Of that one, if it is the newest, and a next start could try an older one.
+    fingerprint: str | None = None
+    has_newer: bool = False  # since then, the script has saved one, and has trained on
+
+
+@dataclass(frozen=True)
 class AgentStatus:
     """The state of a node. ``version`` grows with each change within an incarnation."""
 
@@ -267,9 +277,7 @@ class AgentStatus:
     storage: StorageStatus = StorageStatus()
     # An object store has not accepted the last files or logs of its ended ranks yet.
     retries_files: bool = False
-    # Fingerprint of the script's newest checkpoint, if the ranks start from it, and a next start
-    # could try an older one.
-    script_checkpoint: str | None = None
+    script_checkpoint: ScriptCheckpointStatus = ScriptCheckpointStatus()
     # The script's files or its logs are on their way to or from an object store.
     copying: bool = False
     # The exception of a launcher or a store that is behind ``problem``.

@@ -27,6 +27,8 @@ _GRACE_MARGIN_S = 20
 _FIRST_PAUSE_S = 600.0  # for an evaluation whose duration is not known yet
 _PAUSES = (RankPhase.EVAL, RankPhase.COMPILE, RankPhase.SAVE)
 SAVED_PREFIX = "$KEEPSTEP_CHECKPOINT_DIR/"  # may begin ``restart.resume.when``
+NEWEST = "{newest}"  # in ``restart.resume.args``
+NUMBER = "{number}"
 
 # Sections of the job spec, with the same names and units. "auto" leaves a value to KeepStep.
 
@@ -57,6 +59,9 @@ class CheckpointPolicy:
 class ResumePolicy:
     when: str  # a pattern for the script's own checkpoints
     args: tuple[str, ...] = ()
+
+    def takes(self, placeholder: str) -> bool:
+        return any(placeholder in word for word in self.args)
 
 
 @dataclass(frozen=True)
@@ -181,6 +186,7 @@ class GroupSpec:
     success: Success = Success()
     outputs: dict[str, str] = field(default_factory=dict)  # name -> path in the working directory
     trial: TrialConfig | None = None
+    rehearse: bool = False
     first_generation: int = 0  # generations are numbered across all attempts of a job
     # Failures of earlier attempts, which count towards budgets.
     prior_failures: tuple[Failure, ...] = ()

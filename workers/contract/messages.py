@@ -30,7 +30,7 @@ from workers.contract.names import short_id
 from workers.contract.protection import ProtectionState
 from workers.contract.timesheet import Timesheet
 
-SCHEMA = 10
+SCHEMA = 11
 
 # The server holds each field of a report to its type. ``sanitizing`` has the limits of those that
 # declare none.
@@ -235,6 +235,7 @@ class RankReport:
     signal: int | None = None  # set if a signal killed it
     signaled_by_us: bool = False  # KeepStep sent that signal
     launcher_lost: bool = False  # it ended together with its launcher
+    lost_training: bool = False  # a signal has killed the training that it had started
     reports_steps: bool = False  # the script called keepstep.start()
     elastic: bool = False  # the script allows another number of ranks
     os_state: Identifier | None = None  # R, S, D, T or Z in /proc while it runs

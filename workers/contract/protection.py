@@ -10,6 +10,7 @@ from typing import Annotated
 
 from keepstep.protocol.protection import ProtectionReport
 from keepstep.protocol.sanitizing import ValueLimits
+from keepstep.protocol.verification import Verification
 
 KEPT_ROLLBACKS = 20
 
@@ -34,6 +35,15 @@ class Rollback:
 
 
 @dataclass(frozen=True)
+class Rehearsal:
+    """Without a ``verdict``, ``generation`` is the one to kill. Then it is the one that resumed."""
+
+    generation: int
+    verdict: Verification | None = None
+    message: Annotated[str, ValueLimits(2000)] = ""
+
+
+@dataclass(frozen=True)
 class ProtectionState:
     """What is known about a job's protection and rollbacks."""
 
@@ -45,11 +55,13 @@ class ProtectionState:
     rollbacks: Annotated[tuple[Rollback, ...], ValueLimits(KEPT_ROLLBACKS)] = ()  # oldest first
     # The last ones before alarms, for retention.
     good_steps: Annotated[tuple[int, ...], ValueLimits(10)] = ()
+    has_resumed: bool = False  # a restart has worked, as far as KeepStep can tell
+    rehearsal: Rehearsal | None = None  # None until the kill
 
     @property
     def is_known(self) -> bool:
         """Whether it has anything that the next attempt needs."""
-        return bool(self.report or self.needs_resume_arguments or self.good_steps)
+        return bool(self.report or self.needs_resume_arguments or self.good_steps or self.rehearsal)
 
     def abandons(self, step: int, attempt: int, generation: int) -> bool:
         return any(rollback.abandons(step, attempt, generation) for rollback in self.rollbacks)

@@ -330,8 +330,7 @@ class FileMirror:
         entries = {
             path: info
             for top in SCRIPT_TOPS
-            for path, info in walk_files(self._root, top)
-            if "/__pycache__/" not in path
+            for path, info in walk_files(self._root, top, skips_caches=True)
         }
         # ``walk_files`` yields a folder only if it cannot list it.
         unlisted_folders = [path for path, info in entries.items() if stat.S_ISDIR(info.st_mode)]

@@ -121,7 +121,7 @@ def _list_output(home: Path, name: str, top: str) -> OutputListing:
         entries = {}
         # ``files_left`` is negative once a link has exceeded MAX_FILES. Then we list nothing more.
         if target is not None and not is_circular and files_left >= 0:
-            entries = dict(walk_files(LocalFolder(home, home), target))
+            entries = dict(walk_files(LocalFolder(home, home), target, skips_caches=True))
         problem = _find_problem(path, entries, files_left)
         if problem and not links:
             raise BadOutputError(f"outputs.{name}: {problem}")

@@ -10,7 +10,7 @@ import uuid
 from dataclasses import dataclass
 from pathlib import Path
 
-from workers.contract.group_spec import SAVED_PREFIX
+from workers.contract.group_spec import NUMBER, SAVED_PREFIX, ResumePolicy
 from workers.files.script_files import SCRIPT_TOPS, make_written_test, resolve_name
 from workers.files.tree import TickCallback, locate_file, read_unchanged, walk_files
 from workers.storage.folders import LocalFolder
@@ -24,6 +24,7 @@ class ScriptCheckpoint:
     root: LocalFolder  # the job's folder, or "/" for a match outside of it
     name: str  # where it lies below ``root``, after all links
     written_ns: int  # the mtime of its newest file; 0 if it came with the job's code
+    number: int | None  # the last one in what the pattern's wildcards have matched
 
     @property
     def fingerprint(self) -> str:
@@ -32,18 +33,19 @@ class ScriptCheckpoint:
 
 
 class ScriptCheckpoints:
-    """The matches of the pattern ``when`` for the job whose folder is ``home``.
+    """The matches of the pattern ``policy.when`` for the job whose folder is ``home``.
 
     ``reaches_outside``: the job has our view of the machine, so it is not in a container.
     All methods block, and raise OSError.
     """
 
-    def __init__(self, home: Path, when: str, reaches_outside: bool) -> None:
+    def __init__(self, home: Path, policy: ResumePolicy, reaches_outside: bool) -> None:
         self._home = home
         self._root = LocalFolder(home, home)
-        self._when = when
+        self._when = policy.when
+        self._needs_number = policy.takes(NUMBER)
         self._reaches_outside = reaches_outside
-        self._base = home / ("saved" if when.startswith(SAVED_PREFIX) else "work")
+        self._base = home / ("saved" if policy.when.startswith(SAVED_PREFIX) else "work")
 
     def format_path(self, checkpoint: ScriptCheckpoint) -> str:
         """Return the path that replaces ``{newest}`` in the script's arguments."""
@@ -66,7 +68,13 @@ class ScriptCheckpoints:
         return sorted(by_name.values(), key=_age_key, reverse=True)
 
     def _read_match(self, path: str) -> ScriptCheckpoint | None:
-        """Return the checkpoint at ``path``; None if it is empty or out of the job's reach."""
+        """Return the checkpoint at ``path``; None if it is empty or out of the job's reach.
+
+        If the script takes a number, a name without one, such as "model_final.pt", is None too.
+        """
+        number = _find_number(path, str(Path(self._when.removeprefix(SAVED_PREFIX))))
+        if number is None and self._needs_number:
+            return None
         real = Path(os.path.realpath(self._base / path))
         name = resolve_name(self._home, real)
         home = self._home.resolve()
@@ -83,7 +91,7 @@ class ScriptCheckpoints:
         if root is self._root:
             files = list(filter(make_written_test(root), files))
         written_ns = max((info.st_mtime_ns for info in files), default=0)
-        return ScriptCheckpoint(path, root, name, written_ns)
+        return ScriptCheckpoint(path, root, name, written_ns, number)
 
     def copy_in(self, checkpoint: ScriptCheckpoint, tick: TickCallback) -> bool:
         """Copy another job's checkpoint to the same path in this job, with its times.
@@ -113,6 +121,14 @@ class ScriptCheckpoints:
                 folder.write(base, read_unchanged(checkpoint.root, file, info, tick))
                 with folder.open(base) as copy:
                     os.utime(copy.fileno(), ns=(info.st_mtime_ns, info.st_mtime_ns))
+
+
+def _find_number(path: str, pattern: str) -> int | None:
+    """Return 60 for "v2/state_0060_rank0.pt" and "v2/state_*_rank0.pt"."""
+    literals = re.split(r"\*\*/|[*?]|\[.*?\]", pattern)
+    varying = path.removeprefix(literals[0]).removesuffix(literals[-1])
+    numbers = re.findall(r"[0-9]{1,18}", varying)
+    return int(numbers[-1]) if numbers else None
 
 
 def _age_key(checkpoint: ScriptCheckpoint) -> tuple[int, list[int], str]:

@@ -5,6 +5,7 @@ Paths are relative, with forward slashes.
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import os
 import stat
@@ -16,6 +17,9 @@ from workers.system.memory_budget import MemoryBudget
 
 # Each folder is opened from the top, so the cost grows with the square of the depth.
 MAX_DEPTH = 100
+# A folder with one of these inside is a Python environment or a cache. See bford.info/cachedir.
+CACHE_MARKS = ("pyvenv.cfg", "conda-meta", "CACHEDIR.TAG")
+CACHE_NAMES = ("__pycache__", ".cache")
 FolderT = TypeVar("FolderT", bound=LocalFolder | RemoteFolder)
 TickCallback = Callable[[], None]  # called after each piece of work; it raises to cancel the rest
 
@@ -33,12 +37,13 @@ def locate_file(root: FolderT, path: str) -> tuple[FolderT, str]:
 
 
 def walk_files(
-    root: LocalFolder, top: str, budget: MemoryBudget | None = None
+    root: LocalFolder, top: str, budget: MemoryBudget | None = None, *, skips_caches: bool = False
 ) -> Iterator[tuple[str, os.stat_result]]:
     """Yield everything at or below ``top`` except folders.
 
     Yields nothing if a link or a file is on the way to it. Raises OSError. A folder is yielded in
     place of its contents if it is a mount point, unreadable, or deeper than ``MAX_DEPTH``.
+    ``skips_caches`` leaves out the environments and caches below ``top``.
     """
     folder, name = locate_file(root, top)
     try:
@@ -48,11 +53,11 @@ def walk_files(
             return
         raise
     if info is not None:
-        yield from _walk_entry(root, top, info, budget or MemoryBudget(root.url))
+        yield from _walk_entry(root, top, info, budget or MemoryBudget(root.url), skips_caches)
 
 
 def _walk_entry(
-    root: LocalFolder, path: str, info: os.stat_result, budget: MemoryBudget
+    root: LocalFolder, path: str, info: os.stat_result, budget: MemoryBudget, skips_caches: bool
 ) -> Iterator[tuple[str, os.stat_result]]:
     """Yield the entry at ``path``, or everything below it if it is a folder that we can walk.
 
@@ -64,9 +69,18 @@ def _walk_entry(
         return
     try:
         for name, entry_info in root.child(path).entries(budget):
-            yield from _walk_entry(root, f"{path}/{name}", entry_info, budget)
+            entry = f"{path}/{name}"
+            if not (skips_caches and stat.S_ISDIR(entry_info.st_mode) and _is_cache(root, entry)):
+                yield from _walk_entry(root, entry, entry_info, budget, skips_caches)
     except (Untrusted, NotADirectoryError, PermissionError):
         yield path, info
+
+
+def _is_cache(root: LocalFolder, path: str) -> bool:
+    with contextlib.suppress(OSError):  # the walk reports a folder that it cannot enter
+        has_mark = any(root.child(path).stat(mark) for mark in CACHE_MARKS)
+        return has_mark or path.rpartition("/")[2] in CACHE_NAMES
+    return False
 
 
 def file_stamp(info: os.stat_result) -> tuple[int, int, int]:

@@ -23,6 +23,7 @@ from workers.policy.model.observation import AgentEvent, GroupObservation, list_
 from workers.policy.model.states import Ended
 from workers.policy.recovery.node_faults import add_own_faults
 from workers.policy.recovery.node_shutdowns import follow_shutdowns
+from workers.policy.recovery.rehearsal import record_restart
 
 
 def record_news(
@@ -40,7 +41,8 @@ def record_news(
     group, naming_tasks = compare_replicas(group, observation, now)
     new_tasks += naming_tasks
     observation = replace(observation, tasks=observation.tasks.union(new_tasks))
-    return judge_resume(group, observation, now), observation, new_tasks
+    group = record_restart(judge_resume(group, observation, now), observation, now)
+    return group, observation, new_tasks
 
 
 def add_background_work(
@@ -54,6 +56,8 @@ def add_background_work(
     # If the group has just ended, no more verdicts of its ranks will come.
     group = judge_resume(group, observation, now, is_over=isinstance(group.state, Ended))
     group = complete_incidents(group)
+    if isinstance(group.state, Ended):
+        group = record_restart(group, observation, now)
     group, checkpoint_actions = decide_checkpointing(group, observation, now)
     releases = map(ReleaseNode, group.membership.retired)
     actions = (*decision.actions, *new_tasks, *checkpoint_actions, *releases)

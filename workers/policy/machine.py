@@ -87,6 +87,7 @@ from workers.policy.recovery.rank_failures import (
     check_state,
     watch_progress,
 )
+from workers.policy.recovery.rehearsal import add_rehearsal_kill, stop_after_rehearsal
 from workers.policy.recovery.restore_choice import Launch, choose_restore
 from workers.policy.recovery.state_wait import await_ranks, await_state
 from workers.policy.recovery.storage_wait import await_storage
@@ -231,7 +232,8 @@ def _launch(group: Group, observation: GroupObservation, now: float) -> Transiti
 def _train(group: Group, observation: GroupObservation, now: float) -> Transition:
     """Watch the ranks. Pause them if better nodes are ready, or the group must give up nodes.
 
-    Ranks without snapshots cannot pause, so they go to ``Terminating`` instead.
+    Ranks without snapshots cannot pause, so they go to ``Terminating`` instead. A rehearsal kills
+    a rank, which then is a failure like any other.
     """
     ranks = _list_ranks(group, observation, now)
     if result := _interrupt_ranks(group, observation, ranks, now):
@@ -240,7 +242,9 @@ def _train(group: Group, observation: GroupObservation, now: float) -> Transitio
     if isinstance(result, Stop):
         return result
     group, move = plan_move(result.group, observation, ranks, now)
-    return replace(result, group=group) if move is None else group.enter(move)
+    if move is not None:
+        return group.enter(move)
+    return add_rehearsal_kill(replace(result, group=group), observation, ranks)
 
 
 def _await_pause(
@@ -274,7 +278,11 @@ def _interrupt_ranks(
     if must_save_now(group, observation, now):  # a node is about to shut down
         return Stop(group)
     # ``check_nodes`` stops the ranks for a lost node and for a fatal fault, such as an XID.
-    return check_state(group, ranks, now) or check_nodes(group, observation, ranks, now)
+    return (
+        check_state(group, ranks, now)
+        or stop_after_rehearsal(group, ranks, now)
+        or check_nodes(group, observation, ranks, now)
+    )
 
 
 def _watch_ranks(

@@ -22,6 +22,7 @@ from orchestrator.jobs.rules.insights.failure_advice import advise_after_failure
 from orchestrator.jobs.rules.insights.recovery_advice import advise_on_recovery
 from orchestrator.jobs.rules.insights.work_at_risk import (
     describe_cost,
+    describe_rehearsal,
     estimate_work_at_risk,
 )
 from orchestrator.jobs.rules.lifecycle.lost_attempts import count_budget_use
@@ -87,7 +88,14 @@ def serialize_job(
         chosen=chosen_values(job.spec, job.chosen),
         caveat=job.spec.caveat,
         **describe_protection(job),
+        rehearsal=_serialize_rehearsal(job) if job.spec.rehearse else None,
     )
+
+
+def _serialize_rehearsal(job: Job) -> schemas.Rehearsal:
+    rehearsal = job.protection.rehearsal
+    verdict = rehearsal.verdict.value if rehearsal and rehearsal.verdict else None
+    return schemas.Rehearsal(verdict=verdict, message=describe_rehearsal(job))
 
 
 def describe_protection(job: Job) -> dict[str, Any]:
@@ -95,6 +103,7 @@ def describe_protection(job: Job) -> dict[str, Any]:
     report = job.protection.report
     return {
         "protection": report.level.value if report else None,
+        "protection_tested": job.protection.has_resumed,
         "protection_reason": report.reason if report else None,
         "protection_cost": describe_cost(job),
         "protection_remedy": report.remedy if report and report.remedy else None,

@@ -84,6 +84,12 @@ AfterOption = Annotated[
 JobOrLabels = Annotated[
     str | None, typer.Argument(metavar="JOB", help="Job id or name. Leave it out with --label.")
 ]
+RehearseOption = Annotated[
+    bool,
+    typer.Option(
+        "--rehearse", help="Kill the job once, as soon as it can resume, and report how that went."
+    ),
+]
 LabelsOption = Annotated[
     list[str] | None,
     typer.Option(
@@ -103,6 +109,7 @@ def submit(
     settings: SetOption = None,
     array: ArrayOption = None,
     after: AfterOption = None,
+    rehearse: RehearseOption = False,
     detach: DetachOption = False,
     wait_for: WaitOption = False,
     as_json: AsJson = False,
@@ -115,7 +122,7 @@ def submit(
     Exit codes: 0 SUCCEEDED, or submitted with -d; 1 FAILED; 3 CANCELLED; 2 not accepted.
     """
     loaded = _load_job_file(choose_file(file, file_option), settings)
-    loaded = apply_array_and_after(loaded, array, after)
+    loaded = apply_submit_options(loaded, array, after, rehearse)
     submit_and_follow(loaded, detach, wait_for, as_json, state_dir)
 
 
@@ -127,11 +134,13 @@ def _load_job_file(file: Path, settings: list[str] | None) -> LoadedJobSpec:
     return job_file.read_job_file(file, spec_overrides.parse_changes(settings or ()))
 
 
-def apply_array_and_after(
-    loaded: LoadedJobSpec, array: str | None, after: list[str] | None
+def apply_submit_options(
+    loaded: LoadedJobSpec, array: str | None, after: list[str] | None, rehearse: bool
 ) -> LoadedJobSpec:
-    """Return the job with --array as its `sweep`, and with --after added to its `after`."""
+    """Return the job with --array as its `sweep`, --after added to its `after`, and --rehearse."""
     spec = dict(loaded.spec)
+    if rehearse:
+        spec["rehearse"] = True
     if array is not None:
         sweep = _parse_array(array)
         if spec.get("sweep") is not None:
@@ -732,9 +741,10 @@ def _wait_and_exit(
     ``quiet``: print no text for a success without warnings.
     """
     ended_job = client.wait(job, timeout, _remark_suspended)
+    has_news = ended_job["warnings"] or ended_job["rehearsal"]
     if as_json:
         show.print_json(ended_job)
-    elif not quiet or ended_job["state"] != "SUCCEEDED" or ended_job["warnings"]:
+    elif not quiet or ended_job["state"] != "SUCCEEDED" or has_news:
         show.print_line(f"{ended_job['id']} {ended_job['state']}: {ended_job['message']}")
         sys.stdout.flush()  # keeps the order if both streams go to one file
         show.print_closing_remarks(ended_job)

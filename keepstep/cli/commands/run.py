@@ -12,9 +12,10 @@ from keepstep.cli.commands.jobs import (
     AfterOption,
     ArrayOption,
     DetachOption,
+    RehearseOption,
     SetOption,
     WaitOption,
-    apply_array_and_after,
+    apply_submit_options,
     submit_and_follow,
 )
 from keepstep.cli.commands.options import AsJson, StateDir
@@ -53,6 +54,7 @@ def run(
     settings: SetOption = None,
     array: ArrayOption = None,
     after: AfterOption = None,
+    rehearse: RehearseOption = False,
     detach: DetachOption = False,
     wait_for: WaitOption = False,
     as_json: AsJson = False,
@@ -96,7 +98,7 @@ def run(
     for field in ("name", "framework"):
         if spec[field] is None:
             del spec[field]
-    loaded = apply_array_and_after(job_file.read_job_file(spec), array, after)
+    loaded = apply_submit_options(job_file.read_job_file(spec), array, after, rehearse)
     submit_and_follow(loaded, detach, wait_for, as_json, state_dir)
 
 

@@ -234,6 +234,8 @@ def format_time_until(at: str) -> str:
 
 def print_closing_remarks(job: Job) -> None:
     """Print the warnings of an ended job to stderr, and then what to do next."""
+    if job["rehearsal"] and job["state"] == "SUCCEEDED":  # it may be far up in the log
+        print_remark(job["rehearsal"]["message"])
     for text in format_warnings(job["warnings"]):
         print_remark(f"warning: {text}")
     if job["next_step"]:
@@ -287,5 +289,7 @@ def format_protection(job: Mapping[str, Any]) -> str:
     if level in ("", "snapshots"):
         # The events of a followed log have no ``rank_loss``.
         return f"{level}. {job['protection_cost']}" if job.get("rank_loss") else level
+    if level == "own_checkpoints" and not job["protection_tested"]:
+        level += ", untested"
     explanation = ". ".join(filter(None, (job["protection_reason"], job["protection_remedy"])))
     return f"{level}. {job['protection_cost']}. {quote_job_text(explanation)}"

@@ -19,6 +19,8 @@ CALLBACKS_VARIABLE = "KEEPSTEP_CALLBACKS"  # "0": no trainer gets KeepStep's cal
 FOLDER_VARIABLE = "KEEPSTEP_SITE"
 PYTHON_VARIABLE = "KEEPSTEP_PYTHON"  # the job's own interpreter
 SEED_VARIABLE = "KEEPSTEP_SEED"
+# The version tag of the job's own interpreter, a colon, and the folder that has its NumPy.
+NUMPY_VARIABLE = "KEEPSTEP_NUMPY"
 # Only the rank's own process gets the seed, so that the runs of a shell loop differ.
 RANK_PID_VARIABLE = "KEEPSTEP_RANK_PID"
 # The function that seeds each module's global generator. Keras takes its seeds from ``random``.
@@ -48,6 +50,7 @@ class LibraryHook:
 
 _SAME_RUN = "continue the tracker's run after a restart"
 _OWN_PROCESS = "make the launch tool start only this rank's process"
+_SAME_CONFIG = "let LightningCLI replace the configuration file of its first start"
 HOOKS = {
     "jax": LibraryHook("keepstep.frameworks.jax.distributed", "tell JAX where the other ranks are"),
     "torch": LibraryHook(
@@ -63,9 +66,19 @@ HOOKS = {
     "pytorch_lightning.trainer.trainer": LibraryHook(
         "keepstep.integrations.lightning.entry:hook_lightning", trains="Trainer.fit"
     ),
+    "lightning.pytorch.cli": LibraryHook(
+        "keepstep.integrations.lightning.entry:hook_cli", _SAME_CONFIG
+    ),
+    "pytorch_lightning.cli": LibraryHook(
+        "keepstep.integrations.lightning.entry:hook_cli", _SAME_CONFIG
+    ),
     "torch.distributed.rendezvous": LibraryHook(
         "keepstep.launcher.launch_tools:hook_rendezvous",
         "keep the script's own process groups apart from the job's",
+    ),
+    "torch.distributed.distributed_c10d": LibraryHook(
+        "keepstep.launcher.group_claims:hook_process_groups",
+        "refuse a second training with the same ranks",
     ),
     "torch.distributed.launcher.api": LibraryHook(
         "keepstep.launcher.launch_tools:hook_torchrun", _OWN_PROCESS
@@ -107,10 +120,15 @@ def install_hooks() -> None:
 
 
 def export_hooks() -> None:
-    """Make each interpreter that this process starts run this file."""
+    """Make each interpreter that this process starts run this file, and find what a rank needs."""
     os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, (FOLDER, os.environ.get("PYTHONPATH"))))
     os.environ[FOLDER_VARIABLE] = FOLDER
     os.environ[PYTHON_VARIABLE] = sys.executable
+    import_module("keepstep.system.xxh3").export_library()
+    numpy = import_module("importlib.util").find_spec("numpy")
+    if numpy and numpy.origin:
+        folder = os.path.dirname(os.path.dirname(numpy.origin))
+        os.environ[NUMPY_VARIABLE] = f"{sys.implementation.cache_tag}:{folder}"
 
 
 def _prepare_library(name: str, library: "Any") -> None:
@@ -130,7 +148,7 @@ def _run_hook(hook: LibraryHook, library: "Any") -> None:
     if hook.trains and os.environ.get(CALLBACKS_VARIABLE) == "0":
         return
     # The remedy depends on how far we get.
-    remedy = "Run the script with Python 3.10 or newer, and install numpy and xxhash there"
+    remedy = "Run the script with Python 3.10 or newer, and install numpy there"
     try:
         _check_interpreter()
         remedy = "Use a version of the library that KeepStep supports"
@@ -156,9 +174,9 @@ def _check_interpreter() -> None:
     """
     if sys.version_info < _OLDEST_PYTHON:
         raise ImportError(f"Python {sys.version.split()[0]} is too old")
-    for name in ("numpy", "xxhash"):
-        if name not in sys.modules and import_module("importlib.util").find_spec(name) is None:
-            raise ImportError(f"No module named {name}")
+    if "numpy" not in sys.modules and import_module("importlib.util").find_spec("numpy") is None:
+        raise ImportError("No module named numpy")
+    import_module("keepstep.system.xxh3")
 
 
 def _step_down_at_training(library: "Any", trains: str, reason: str, remedy: str) -> bool:
@@ -219,13 +237,16 @@ class _LibraryFinder:
 
 
 class _KeepStepFinder:
-    """Gives KeepStep to an interpreter that lacks it, such as one that the job's shell script has
-    activated.
+    """Gives KeepStep and NumPy to an interpreter that lacks them, such as one that the job's shell
+    script has activated. NumPy works only in the same version of Python.
     """
 
     def find_spec(
         self, name: str, path: object = None, target: object = None
     ) -> "ModuleSpec | None":
+        tag, _, numpy_parent = os.environ.get(NUMPY_VARIABLE, "").partition(":")
+        if name == "numpy" and tag == sys.implementation.cache_tag:
+            return PathFinder.find_spec(name, [numpy_parent])
         if name != "keepstep":
             return None
         package_parent = FOLDER.rsplit(os.sep, 3)[0]  # without keepstep/frameworks/site

@@ -18,7 +18,7 @@ from keepstep.integrations.trainers.auto_callback import (
     step_aside_in_thread,
 )
 from keepstep.integrations.trainers.resizing import has_shrunk
-from keepstep.patches.lightning import ADD_CALLBACK, NODE_COUNT
+from keepstep.patches.lightning import ADD_CALLBACK, NODE_COUNT, SAVED_CONFIG
 from keepstep.protocol.rank_config import read_environment
 
 if TYPE_CHECKING:
@@ -33,6 +33,19 @@ def hook_lightning(module: ModuleType) -> None:
     ADD_CALLBACK.wrap(module.Trainer, fit=_fit_with_callback)
     if NODE_COUNT.fits(module=module):
         NODE_COUNT.wrap(module._AcceleratorConnector, _lazy_init_strategy=_lower_node_count)
+
+
+def hook_cli(module: ModuleType) -> None:
+    SAVED_CONFIG.wrap(module.SaveConfigCallback, setup=_overwrite_at_restart)
+
+
+def _overwrite_at_restart(
+    setup: Callable[..., None], callback: Any, /, *args: Any, **options: Any
+) -> None:
+    """LightningCLI refuses to run where it finds a configuration file, even its own."""
+    if read_environment().position.generation > 0:
+        callback.overwrite = True
+    setup(callback, *args, **options)
 
 
 def _lower_node_count(initialize: Callable[[Any], None], connector: Any) -> None:

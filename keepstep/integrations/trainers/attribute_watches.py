@@ -15,7 +15,6 @@ from operator import is_
 from typing import Any
 
 import numpy as np
-import xxhash
 
 from keepstep.common.user_code import user_files
 from keepstep.frameworks.tensorflow.keras_variables import (
@@ -50,6 +49,7 @@ from keepstep.state.plain_values import (
     encode_items,
 )
 from keepstep.state.tree import SCALARS, is_torch_tensor
+from keepstep.system.xxh3 import Xxh3
 
 Report = Callable[[str, Exception], None]  # gets the path of an attribute, and why it is lost
 SAMPLED_VALUES = 4096  # of a NumPy array or a container
@@ -80,7 +80,7 @@ def _fingerprint(value: Any, depth: int = 0) -> Any:
     if isinstance(value, np.ndarray):
         is_small = value.nbytes <= MAX_WHOLLY_COMPARED_BYTES
         sample = value if is_small else value[make_sample_index(value.shape, SAMPLED_VALUES)]
-        return xxhash.xxh3_64_intdigest(sample.tobytes())
+        return Xxh3(sample.tobytes()).intdigest()
     if is_torch_tensor(value):
         # The counter of writes misses those through ``.data``, so take a sample too.
         return value.is_inference() or value._version, value.shape, _sample_tensor(value)

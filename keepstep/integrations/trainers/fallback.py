@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from keepstep.integrations.trainers.resizing import SizeObstacle, keep_size
-from keepstep.protocol.node_files import write_atomically
+from keepstep.protocol.node_files import NodeFiles, write_atomically
 from keepstep.protocol.protection import ProtectionLevel, ProtectionReport
 from keepstep.protocol.rank_config import read_environment
 from keepstep.protocol.reasons import EventReason
@@ -121,6 +121,13 @@ class CheckpointFallback:
             older = [each for each in reversed(self.list_checkpoints()) if each.path != path]
             self._record.checkpoints = [*older, OwnCheckpoint(path, written_at, details)]
             self._write_record()
+            self._tell_agent()
+
+    def _tell_agent(self) -> None:
+        """Show that the job has something to resume from, which a rehearsal waits for."""
+        assert self._config.shm is not None
+        with contextlib.suppress(OSError):
+            NodeFiles(self._config.shm).trainer_checkpoint(self._config.position.generation).touch()
 
     def finish(self) -> None:
         """Record that the training has ended, so that no other one takes its checkpoints."""

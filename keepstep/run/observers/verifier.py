@@ -11,7 +11,6 @@ keeps its sketches in a few files in shared memory, the "slots". The "origin" is
 from __future__ import annotations
 
 import contextlib
-import json
 import os
 import sys
 import threading
@@ -23,7 +22,7 @@ from itertools import islice
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from keepstep.frameworks.base import FrameworkAdapter
-from keepstep.protocol.node_files import NodeFiles, write_atomically
+from keepstep.protocol.node_files import NodeFiles
 from keepstep.protocol.notes import leave_note
 from keepstep.protocol.rank_config import RankConfig
 from keepstep.protocol.reasons import EventReason
@@ -40,6 +39,7 @@ from keepstep.protocol.verification import (
     read_sketches,
     read_verdict,
     write_sketch,
+    write_verdict,
 )
 from keepstep.snapshot.verification.nan_watch import NanWatch
 from keepstep.snapshot.verification.sampling import LateSample
@@ -449,11 +449,7 @@ class ResumeVerifier:
         verdict = StepVerdict(
             self._place.generation, verification, step, cut_text(detail, MAX_DETAIL)
         )
-        with contextlib.suppress(OSError):  # then the coordinator reports that there is none
-            write_atomically(
-                NodeFiles(self._config.shm).verification(self._place.rank),
-                json.dumps(vars(verdict)).encode(),
-            )
+        write_verdict(self._config.shm, self._place.rank, verdict)
 
 
 def _select_hints(metrics: Mapping[str, Any]) -> SelectedLeaves:

@@ -14,7 +14,6 @@ from pathlib import Path
 from typing import Any, BinaryIO, NamedTuple
 
 import numpy as np
-import xxhash
 
 from keepstep.snapshot.checkpoints.contents import CheckpointContents, FileExtent
 from keepstep.snapshot.formats.checkpoint_format import (
@@ -30,6 +29,7 @@ from keepstep.snapshot.formats.slots import SectionKind
 from keepstep.snapshot.formats.tar import read_tar_members
 from keepstep.state.shards import ShardBox, plan_copies, whole_box
 from keepstep.state.tree import LeafSpec, StateError, unflatten_tree
+from keepstep.system.xxh3 import Xxh3
 
 
 class CheckpointWarning(UserWarning):
@@ -169,7 +169,7 @@ class StoredFiles:
     @_with_remedy()
     def digest(self, piece: StoredPiece) -> str:
         """Return a checksum of the piece's bytes."""
-        digest = xxhash.xxh3_64()
+        digest = Xxh3()
         for chunk in self._contents.chunks(self._extent(piece)):
             digest.update(chunk)
         return digest.hexdigest()

@@ -5,7 +5,7 @@ PURE.
 
 from __future__ import annotations
 
-import xxhash
+from keepstep.system.xxh3 import Xxh3
 
 # The bytes of a block: half of a typical L2 cache, so that it is still there after it was copied.
 BLOCK = 512 * 1024
@@ -24,9 +24,7 @@ def block_checksums(data: memoryview) -> bytes:
     Only the last block of an image may be shorter.
     """
     # Before xxhash 4, only its classes release the GIL, and its functions do not.
-    return b"".join(
-        xxhash.xxh3_64(data[at : at + BLOCK]).digest() for at in range(0, len(data), BLOCK)
-    )
+    return b"".join(Xxh3(data[at : at + BLOCK]).digest() for at in range(0, len(data), BLOCK))
 
 
 def matches_checksums(data: memoryview, sums: bytes | memoryview, start: int = 0) -> bool:

@@ -24,10 +24,9 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-import xxhash
-
 from keepstep.state.rank_local import RankLocalState
 from keepstep.state.tree import StateError, unflatten_tree
+from keepstep.system.xxh3 import Xxh3
 
 FORMAT = 3  # the newest. Only checkpoints with separate replicas need it
 USUAL_FORMAT = 2
@@ -208,7 +207,7 @@ def strip_arrays(own: SavedTree) -> RankLocalState:
 def encode_manifest(manifest: CheckpointManifest) -> bytes:
     """Return the bytes of the manifest's file: its JSON, inside an object with its checksum."""
     body = _canonical_json(vars(manifest) | {"files": [vars(file) for file in manifest.files]})
-    checksum = xxhash.xxh3_64_hexdigest(body).encode()
+    checksum = Xxh3(body).hexdigest().encode()
     return b'{"xxh3":"' + checksum + b'","manifest":' + body + b"}\n"
 
 
@@ -223,7 +222,7 @@ def parse_manifest(data: bytes) -> CheckpointManifest:
         body = outer["manifest"]
         check_format(body["format"])
         check_file_count(len(body["files"]))  # first, because the other checks are slow
-        if xxhash.xxh3_64_hexdigest(_canonical_json(body)) != outer["xxh3"]:
+        if Xxh3(_canonical_json(body)).hexdigest() != outer["xxh3"]:
             raise StateError(CHANGED_MANIFEST)
         fields = dict(body)
         fields["files"] = [FileEntry(**entry) for entry in body["files"]]

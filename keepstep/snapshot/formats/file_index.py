@@ -12,12 +12,11 @@ import zlib
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
-import xxhash
-
 from keepstep.snapshot.formats.blocks import BLOCK, checksums_size
 from keepstep.snapshot.formats.checkpoint_format import LARGEST_MANIFEST, FileEntry, SavedTree
 from keepstep.snapshot.formats.layout import ALIGN, LENGTH_BYTES, SafetensorsLayout, plan_layout
 from keepstep.state.tree import LeafSpec, StateError
+from keepstep.system.xxh3 import Xxh3
 
 INDEX = "keepstep:index"  # its key in the safetensors file
 # The space for its entry in the header, whose size must not depend on the size of the index.
@@ -107,7 +106,7 @@ def parse_index(file: FileEntry, data: bytes) -> CheckpointFileIndex:
 
     Do not trust it, because a job can write there. Raises StateError.
     """
-    if xxhash.xxh3_64_hexdigest(data) != file.index_xxh3:
+    if Xxh3(data).hexdigest() != file.index_xxh3:
         raise checksum_error(file.name)
     data_end = file.bytes - file.index_bytes
     try:
@@ -140,7 +139,7 @@ class RunningChecksums:
     """The block checksums of bytes that arrive in pieces of any size."""
 
     _finished_sums: bytearray = field(default_factory=bytearray)
-    _block: xxhash.xxh3_64 = field(default_factory=xxhash.xxh3_64)
+    _block: Xxh3 = field(default_factory=Xxh3)
     _bytes_in_block: int = 0
 
     def add(self, piece: bytes | memoryview) -> None:

@@ -27,14 +27,13 @@ from functools import cached_property, lru_cache
 from pathlib import Path
 from typing import Any
 
-import xxhash
-
 from keepstep.protocol.node_files import ALL_SLOTS, NodeFiles, open_job_file
 from keepstep.snapshot.formats.blocks import BLOCK, checksums_size, matches_checksums
 from keepstep.snapshot.formats.checkpoint_format import SavedTree
 from keepstep.snapshot.formats.layout import read_extents
 from keepstep.state.tree import StateError, fill_skeleton
 from keepstep.system.compat import StrEnum
+from keepstep.system.xxh3 import Xxh3
 
 MAGIC = b"KEEPSNAP"
 VERSION = 4
@@ -182,7 +181,7 @@ class SlotSection:
 
     def matches_checksum(self, checksum: int) -> bool:
         """Verify every byte. ``checksum``: that of the description, from the header."""
-        if xxhash.xxh3_64_intdigest(self.text) != checksum:
+        if Xxh3(self.text).intdigest() != checksum:
             return False
         return matches_checksums(self.image, self.sums)
 
@@ -465,9 +464,7 @@ def _verify_sections(path: Path, header: SlotHeader) -> tuple[str | None, str | 
 
 def _header_checksum(packed: bytes) -> int:
     """Return the checksum of the header fields that only the writer sets."""
-    return xxhash.xxh3_64_intdigest(
-        packed[:AT_STATE] + packed[AT_PINNED + _WORD.size : _AT_CHECKSUM]
-    )
+    return Xxh3(packed[:AT_STATE] + packed[AT_PINNED + _WORD.size : _AT_CHECKSUM]).intdigest()
 
 
 @contextlib.contextmanager

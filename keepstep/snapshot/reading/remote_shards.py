@@ -17,14 +17,13 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, BinaryIO
 
-import xxhash
-
 from keepstep.protocol.node_files import NodeFiles
 from keepstep.snapshot.formats.layout import specs_from_json
 from keepstep.snapshot.formats.slots import COMPLETE, OWN_ONLY, SlotHeader, SlotSection, read_header
 from keepstep.state.saved_arrays import ArrayRange, SavedArray
 from keepstep.state.shards import SCATTERED
 from keepstep.state.tree import StateError, StateUnavailable, unflatten_tree
+from keepstep.system.xxh3 import Xxh3
 
 PieceRange = tuple[int, str, int, int]  # an old rank, then an ArrayRange of its own part
 DESCRIPTION = ArrayRange("", 0, 0)  # stands for the result of ``describe_section``
@@ -76,7 +75,7 @@ def compared_paths(section: SlotSection) -> list[str]:
 def _digests(section: SlotSection) -> dict[str, int]:
     """Return the checksums with which a resize compares arrays."""
     arrays = section.arrays
-    return {path: xxhash.xxh3_64_intdigest(arrays[path]) for path in compared_paths(section)}
+    return {path: Xxh3(arrays[path]).intdigest() for path in compared_paths(section)}
 
 
 def describe_section(section: SlotSection) -> bytes:
@@ -101,7 +100,7 @@ def parse_description(description: bytes, holder: Any) -> Any:
 
 def frame_header(data: bytes | memoryview, is_error: bool = False) -> bytes:
     """Return what comes before ``data``."""
-    return FRAME.pack(is_error, len(data), xxhash.xxh3_64_intdigest(data))
+    return FRAME.pack(is_error, len(data), Xxh3(data).intdigest())
 
 
 @contextlib.contextmanager
@@ -153,7 +152,7 @@ def _read_frames(stream: BinaryIO, count: int) -> Iterator[memoryview]:
             buffer = memoryview(bytearray(size))
         data = buffer[:size]
         received_bytes = stream.readinto(data)  # type: ignore[attr-defined]
-        if received_bytes < size or xxhash.xxh3_64_intdigest(data) != checksum:
+        if received_bytes < size or Xxh3(data).intdigest() != checksum:
             raise StateError("it was damaged or cut short during the transfer")
         if is_error:
             raise StateError(bytes(data).decode(errors="replace"))

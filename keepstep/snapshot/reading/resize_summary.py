@@ -16,13 +16,12 @@ from collections.abc import Callable, Sequence
 from functools import cache
 from typing import Any, NamedTuple
 
-import xxhash
-
 from keepstep.state.rank_local import ON_RESIZE
 from keepstep.state.saved_arrays import ArraySource, SavedArray
 from keepstep.state.saved_stages import list_local_states
 from keepstep.state.shards import SHARDED, DistributedPieces, ShardLocations, is_sharded_node
 from keepstep.state.tree import SCALARS, StateUnavailable
+from keepstep.system.xxh3 import Xxh3
 
 
 class OldRankSummary(NamedTuple):
@@ -113,7 +112,7 @@ class _OutlineBuilder:
 
 
 def _checksum(outline: Any) -> int:
-    return xxhash.xxh3_64_intdigest(repr(outline).encode())
+    return Xxh3(repr(outline).encode()).intdigest()
 
 
 class OldRankSample:

@@ -14,8 +14,6 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-import xxhash
-
 from keepstep.protocol.node_files import open_owned_file
 from keepstep.snapshot.formats.slots import (
     AT_PINNED,
@@ -31,6 +29,7 @@ from keepstep.snapshot.transfer.device_to_host import PageLock
 from keepstep.snapshot.transfer.host_copy import ArrayCopier
 from keepstep.snapshot.writing.plan import SlotPlan
 from keepstep.system.shared_memory import map_populated
+from keepstep.system.xxh3 import Xxh3
 
 if TYPE_CHECKING:
     import torch
@@ -175,7 +174,7 @@ class SlotFile:
         """Write a part's description, and return the checksum of what the slot then holds."""
         assert self.memory is not None
         self.memory[place] = description
-        return xxhash.xxh3_64_intdigest(self.memory[place])
+        return Xxh3(self.memory[place]).intdigest()
 
     def complete(self, pinned: bool) -> None:
         """Write the final header, and only then mark the slot as COMPLETE."""

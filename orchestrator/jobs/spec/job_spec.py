@@ -64,6 +64,7 @@ from orchestrator.jobs.spec.value_types import (
     Visible,
     make_spec_error,
 )
+from workers.contract.group_spec import NUMBER
 from workers.contract.names import JOB
 
 JOB_ID = re.compile(JOB)
@@ -217,6 +218,13 @@ class JobSpec(SpecSection):
     restart: Restart = Field(
         default_factory=Restart,
         description="Restart budgets, and the arguments with which a script resumes.",
+    )
+    rehearse: bool = Field(
+        default=False,
+        description=(
+            "True: kill a rank once, as soon as the job has something to resume from, "
+            "and report how it has resumed. If the resume goes wrong, the job fails."
+        ),
     )
     timeouts: Timeouts = Field(default_factory=Timeouts, description="Time limits.")
     success: Success = Field(
@@ -487,10 +495,19 @@ class JobSpec(SpecSection):
 
     @model_validator(mode="after")
     def _the_script_can_resume(self) -> JobSpec:
-        """Check that ``restart.resume`` can work with the job's runtime and its command."""
+        """Check that a rehearsal and ``restart.resume`` fit the job's other fields."""
+        if self.rehearse and not self.restart.enabled:
+            raise make_spec_error(
+                "needs a restart, but restart.enabled is false; remove one of them", "rehearse"
+            )
         resume = self.restart.resume
         if resume is None:
             return self
+        if any(NUMBER in word for word in resume.args) and not set("*?[") & set(resume.when):
+            raise make_spec_error(
+                "needs a wildcard where the name has its {number}, as in out/step_*.pt",
+                "restart.resume.when",
+            )
         if resume.when.startswith("/") and self.runtime and self.runtime.image:
             raise make_spec_error(
                 "cannot be absolute with runtime.image; save inside the working directory",

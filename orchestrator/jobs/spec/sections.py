@@ -310,7 +310,8 @@ class Resume(SpecSection):
         description=(
             "Added to `command` if such a checkpoint exists: "
             "at most 20 strings of up to 200 characters. "
-            "`{newest}` stands for the path of the newest one."
+            "`{newest}` stands for the path of the newest one, "
+            "and `{number}` for the last number that the wildcards match in it."
         ),
     )
 

@@ -8,6 +8,7 @@ Each background task has a generation and one of these kinds:
 
 - "prepare": gets the files ready before a launch.
 - "logs", "files": upload while ranks run.
+- "watch": waits for a new checkpoint of the script's own.
 - "stop", then "retry": copies the last files after the ranks have ended, and tries again.
 - "share", "store": upload a node's files after a success, and store the job's outputs.
 """
@@ -19,14 +20,16 @@ import contextlib
 import math
 import re
 from collections.abc import Callable, Coroutine
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
 from keepstep.protocol.reasons import EventReason
+from workers.agent.files.checkpoint_watch import CheckpointWatch
 from workers.agent.files.script_resume import ScriptResume
 from workers.agent.node_context import NodeContext
 from workers.agent.ranks.processes import RankProcesses
-from workers.contract.agent_messages import OutputsResult
+from workers.contract.agent_messages import OutputsResult, ScriptCheckpointStatus
 from workers.contract.messages import FailureClass
 from workers.contract.orders import PrepareFiles
 from workers.files.mirror import FileMirror
@@ -114,15 +117,23 @@ class JobFileManager:
         )
 
     @property
-    def script_checkpoint(self) -> str | None:
-        """See ``AgentStatus.script_checkpoint``."""
-        if self._resume and self._resume.order.generation == self._ranks.generation:
-            return self._resume.fingerprint
-        return None
+    def script_checkpoint(self) -> ScriptCheckpointStatus:
+        generation = self._ranks.generation
+        status = ScriptCheckpointStatus()
+        if self._resume and self._resume.order.generation == generation:
+            status = self._resume.status
+        watch = self._tasks.get(("watch", generation))
+        return replace(status, has_newer=watch is not None and watch.done())
+
+    def on_ranks_launched(self, generation: int) -> None:
+        """Watch for a checkpoint, which starts a rehearsal, or shows that a restart has worked."""
+        if 0 in self._context.all_ranks and (generation > 0 or self._context.spec.rehearse):
+            watch = CheckpointWatch(self._context, self._ranks)
+            self._start_task_once("watch", generation, watch.wait_for_checkpoint)
 
     def on_ranks_stopped(self, generation: int) -> None:
         """Cancel the tasks of an ended generation, and copy its last files to an object store."""
-        kinds_to_end = ("store", "share", "prepare")
+        kinds_to_end = ("store", "share", "prepare", "watch")
         self._cancel_tasks(
             lambda kind, task_generation: kind in kinds_to_end and task_generation <= generation
         )

@@ -12,7 +12,8 @@ from pathlib import Path, PurePosixPath
 
 from keepstep.protocol.reasons import EventReason
 from workers.agent.node_context import NodeContext
-from workers.contract.group_spec import SAVED_PREFIX, ResumePolicy
+from workers.contract.agent_messages import ScriptCheckpointStatus
+from workers.contract.group_spec import NEWEST, NUMBER, SAVED_PREFIX, ResumePolicy
 from workers.contract.orders import PrepareFiles
 from workers.files.index import files_folder, find_newest_versions, read_indexes
 from workers.files.mirror import FileMirror
@@ -42,10 +43,10 @@ class ScriptResume:
         self._checkpoints = self._open_checkpoints(context.home)
         self.order = order
         self.arguments: tuple[str, ...] = ()
-        self.fingerprint: str | None = None  # see ``AgentStatus.script_checkpoint``
+        self.status = ScriptCheckpointStatus()
 
     def _open_checkpoints(self, home: Path) -> ScriptCheckpoints:
-        return ScriptCheckpoints(home, self._policy.when, not self._context.spec.in_container)
+        return ScriptCheckpoints(home, self._policy, not self._context.spec.in_container)
 
     def choose(self, find_parent_url: Callable[[], str | None], tick: TickCallback) -> None:
         """Set ``arguments`` for the newest checkpoint on which the script has not failed."""
@@ -68,11 +69,14 @@ class ScriptResume:
         usable = [match for match in matches if match.fingerprint not in self.order.rejected]
         chosen = (usable or matches)[0]  # an error alone never makes a job start over
         path = self._checkpoints.format_path(chosen)
-        self.arguments = tuple(word.replace("{newest}", path) for word in self._policy.args)
-        # Without "{newest}", the script finds its checkpoint itself, so we cannot offer another.
-        takes_path = any("{newest}" in word for word in self._policy.args)
-        if takes_path and chosen is matches[0] and len(usable) > 1:
-            self.fingerprint = chosen.fingerprint
+        self.arguments = tuple(
+            word.replace(NUMBER, str(chosen.number)).replace(NEWEST, path)
+            for word in self._policy.args
+        )
+        # Without a placeholder, the script finds its checkpoint itself, so we cannot offer another.
+        is_told = self._policy.takes(NEWEST) or self._policy.takes(NUMBER)
+        has_older = is_told and chosen is matches[0] and len(usable) > 1
+        self.status = ScriptCheckpointStatus(chosen.path, chosen.fingerprint if has_older else None)
         text = (
             f"from the script's checkpoint {chosen.path}, "
             f"with {shlex.join(self.arguments) or 'the same command'}"

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from keepstep.protocol.node_files import NodeFiles, read_rank_json
 from keepstep.protocol.protection import ProtectionReport
-from keepstep.protocol.report import ErrorReport, RankPhase, Source
+from keepstep.protocol.report import ErrorReport, RankPhase
 from keepstep.protocol.status_page import KILLED, StatusPage, StatusView, TrainingProcess
 from keepstep.protocol.verification import read_verdict
 from keepstep.run.claim import NestedLauncher
@@ -77,8 +77,8 @@ class WatchedRank:
         self.is_terminated = status_page.is_terminated
         if status_page.training != TrainingProcess():
             self.training_exit_code = status_page.training.exit_code
-        self._read_verdict()
         counted = None if status_page.reports_steps else self._read_counted_steps()
+        self._read_verdict()
         updates = find_update_count(status_page, counted)
         # Once the script has reported a step or a restore, counted updates are not the job's steps.
         if status_page.step or status_page.restored_at:
@@ -160,9 +160,9 @@ class WatchedRank:
     def _read_verdict(self) -> None:
         """Read the rank's verdict on whether it has resumed correctly, once it has one.
 
-        Call it after reading the status page, so that no step is reported before its verdict.
+        Call it after reading the status pages, so that no step is reported before its verdict.
         """
-        if self.verdict is not None or self.order.restore.source is Source.NONE:
+        if self.verdict is not None or self.report.generation == 0:
             return
         verdict = read_verdict(self.shm, self.report.rank, self.report.generation)
         if verdict:
@@ -215,6 +215,7 @@ class WatchedRank:
             exit_code=code if code >= 0 else None,
             signal=-code if code < 0 else None,
             error=last_error,
+            lost_training=self.report.counted and self.training_exit_code == KILLED,
             tail=tail if code != 0 else tail[-SUCCESS_TAIL_CHARACTERS:],
             os_state=None,
             oom_killed=self.liveness.oom_killed() if code != 0 else None,

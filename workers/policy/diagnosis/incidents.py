@@ -259,13 +259,13 @@ def describe_recovery(
     duration = format_duration((last.recovery_seconds or 0.0) + max(0.0, last.at - outage[0].at))
     step = None if last.lost_steps is None else last.resumed_step
     resume = f"{describe_resume(step, last.restored_from)} after {at_least}{duration}"
-    if last.lost_steps is None:
-        return join_sentences(resume)
-    lost_steps = sum(each.lost_steps or 0 for each in outage)
-    cost = f"repeated {at_least}{format_quantity(lost_steps, 'step')}"
     if verification is Verification.DIFFERS:
         doubts = (EventReason.RESUME_DIFFERS, *doubts)
-    elif verification and verification.has_passed:
+    if last.lost_steps is None:
+        return join_sentences(resume, describe_doubt(doubts))
+    lost_steps = sum(each.lost_steps or 0 for each in outage)
+    cost = f"repeated {at_least}{format_quantity(lost_steps, 'step')}"
+    if verification and verification.has_passed:
         cost += "; the checked step matched"
     return join_sentences(resume, cost, describe_doubt(doubts))
 

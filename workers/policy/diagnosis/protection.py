@@ -96,7 +96,14 @@ def warn_if_started_over(group: Group, reached_step: int | None, now: float) -> 
             f"The job started over, and lost {format_steps(reached_step, None)}. "
             "To have a checkpoint sooner, set `checkpoint.every_steps`"
         )
-    elif rank.restored is None and report and report.level is ProtectionLevel.NONE:
+    elif rank.loaded_step == 0 and report == DECLARED:
+        text = (
+            "The script's optimizer began again at its first update. Check that "
+            "`restart.resume.when` matches a checkpoint, and that `args` restore all of it"
+        )
+    elif rank.loaded_step or rank.restored is not None:
+        return group
+    elif report and report.level is ProtectionLevel.NONE:
         text = f"The job may have started over. {ADD_RESUME}"
     else:
         return group
@@ -137,6 +144,12 @@ def _has_run_or_succeeded(group: Group, seconds: float, now: float) -> bool:
     return longest_run_s >= seconds
 
 
+def is_protection_settled(group: Group, ranks: Sequence[RankReport], now: float) -> bool:
+    """Return whether a low level is certain, and not that of a script that is still loading."""
+    is_evident = any(_lacks_snapshots(rank) for rank in ranks)
+    return is_evident or _has_run_or_succeeded(group, group.spec.timeouts.start_s, now)
+
+
 def judge_protection(
     group: Group, ranks: Sequence[RankReport], now: float
 ) -> FailureVerdict | None:
@@ -149,13 +162,10 @@ def judge_protection(
     start_s = group.spec.timeouts.start_s
     if report is None or not report.level.is_below(demanded):
         return None
-    # The stored level may be low only because no rank showed anything during a long start. So the
-    # lack is evident only if a rank itself shows that it has no snapshots.
-    is_evident = any(_lacks_snapshots(rank) for rank in ranks)
-    if not is_evident and not _has_run_or_succeeded(group, start_s, now):
+    if not is_protection_settled(group, ranks, now):
         return None
     evidence = quote_job_text(report.describe_refusal(demanded))
-    if not is_evident and any(rank.ended_at is None for rank in ranks):
+    if not any(map(_lacks_snapshots, ranks)) and any(rank.ended_at is None for rank in ranks):
         evidence += f". If the script was still loading, raise timeouts.start_s = {start_s:g} s"
     return FailureVerdict(
         FailureClass.USER, FailureCause.LOW_PROTECTION, None, evidence, "low_protection", now

@@ -15,6 +15,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
 from keepstep.frameworks.registry import BASES, KERAS_3_FIT, LOST_PEER_ABORTS
+from keepstep.launcher.drills import REHEARSAL
 from keepstep.snapshot.writing.admission import UNPROTECTED, NoRoomForSnapshots
 from keepstep.system.accelerators.error_texts import ABORTED_BY_GLOO, GpuFault
 from keepstep.system.accelerators.faults import GpuFaultMatch
@@ -356,10 +357,11 @@ def _judge_signal(rank: RankReport) -> FailureVerdict:
     kind = FailureClass.INFRASTRUCTURE
     cause = FailureCause.SIGNAL
     signature = f"signal {name}{rank_suffix}"
-    detail = f", sent by drill {rank.drill}" if rank.drill else ""
+    sender = "the rehearsal" if rank.drill == REHEARSAL else f"drill {rank.drill}"
+    detail = f", sent by {sender}" if rank.drill else ""
     # ``oom_killed`` says that the kernel has killed some process for memory, but not which. After
     # a drill, we know better.
-    is_for_memory = rank.drill == "oom" or (rank.oom_killed is not None and rank.drill != "kill")
+    is_for_memory = rank.drill == "oom" or (rank.oom_killed is not None and rank.drill is None)
     if rank.signal == signals.SIGKILL and is_for_memory:
         kind = FailureClass.OUT_OF_MEMORY
         cause = FailureCause.OOM_KILLED

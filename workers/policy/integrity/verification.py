@@ -45,6 +45,11 @@ TRAINER_REMEDY = (
     "3. A global variable or a closure has state that changes: make it a callback's attribute. "
     "If the script reads live data, set `restart.verification: skip`"
 )
+OWN_REMEDY = (
+    "The script's way to resume may only load weights, and begin its schedule again. "
+    "Look for an option that continues the training, or call `run.restore` and `run.step`. "
+    "If the rate follows the clock, set `restart.verification: skip`"
+)
 _TRAINERS = ("lightning", "transformers")
 _BEST_FIRST = (
     Verification.EXACT,
@@ -103,7 +108,8 @@ def find_exemption(group: Group, restore: RestoreOrder) -> str:
         return "A rollback has abandoned the steps after this checkpoint, so they may differ"
     if group.spec.roles:
         return "Ranks with roles train asynchronously, so no step can be repeated"
-    if restore.source is Source.NONE:
+    # With counted steps, the ranks may still compare a learning rate.
+    if restore.source is Source.NONE and group.progress.counted_step is None:
         return "KeepStep restored no state, so it has no step to compare"
     return ""
 
@@ -198,10 +204,12 @@ def _record_verdict(group: Group, now: float, verification: Verification, detail
     )
     if verification is not Verification.DIFFERS:
         return group
-    if group.restore is not None:
-        group = keep_good_checkpoint(group, group.restore.step)
     is_trainer = group.protection.is_unasked or group.spec.framework in _TRAINERS
     remedy = TRAINER_REMEDY if is_trainer else LOOP_REMEDY
+    if group.restore is not None and group.restore.source is Source.NONE:
+        remedy = OWN_REMEDY
+    elif group.restore is not None:
+        group = keep_good_checkpoint(group, group.restore.step)
     return group.with_event(
         now,
         EventReason.RESUME_DIFFERS,

@@ -29,6 +29,14 @@ class TerminateRanks(AgentOrder[AgentStatus]):
 
 
 @dataclass(frozen=True)
+class KillRank(AgentOrder[None]):
+    """Send SIGKILL to one rank of ``generation``, for a rehearsal."""
+
+    generation: int
+    rank: int
+
+
+@dataclass(frozen=True)
 class PauseRanks(AgentOrder[None]):
     """Ask the ranks of ``generation`` to take a snapshot after ``step`` and wait."""
 
@@ -121,7 +129,7 @@ class StoreOutputs(AgentOrder[OutputsResult]):
     generation: int
 
 
-RankAction = StopRanks | TerminateRanks | PauseRanks | TakeStacks | LaunchGeneration
+RankAction = StopRanks | TerminateRanks | KillRank | PauseRanks | TakeStacks | LaunchGeneration
 StateAction = ReadCatalog | StageCheckpoint | UnstageCheckpoints | FetchState | AllowRestore
 CoordinatorAction = (
     RankAction

@@ -6,7 +6,12 @@ import math
 from dataclasses import dataclass, field
 
 from keepstep.protocol.reasons import EventReason
-from workers.contract.agent_messages import AgentStatus, CatalogEntry, OutputsResult
+from workers.contract.agent_messages import (
+    AgentStatus,
+    CatalogEntry,
+    OutputsResult,
+    ScriptCheckpointStatus,
+)
 from workers.contract.assignment import Assignment
 from workers.contract.health import NodeFault
 from workers.contract.messages import (
@@ -176,6 +181,11 @@ def is_copying_files(observation: GroupObservation) -> bool:
 def is_awaiting_launch(observation: GroupObservation) -> bool:
     """Return whether a node that responds has begun to prepare files for a coming launch."""
     return any(status.awaits_launch for status in _list_responding_statuses(observation))
+
+
+def find_script_checkpoint(observation: GroupObservation) -> ScriptCheckpointStatus:
+    status = observation.agents[0].status if observation.agents else None
+    return status.script_checkpoint if status else ScriptCheckpointStatus()
 
 
 def find_storage_problem(

@@ -311,8 +311,10 @@ def _judge_user_error(group: Group, verdict: FailureVerdict) -> RestartRefusal |
     reason = USER_REASONS.get(verdict.cause, Reason.USER_ERROR)
     step = group.progress.reached_step or 0
     first_step = group.spec.origin.step if group.spec.origin else 0
-    # Only an exception or an exit code gets a second try, and only in a job that has trained.
-    if verdict.cause not in ERRORS or step <= first_step:
+    # Only an exception or an exit code gets a second try, and only in a job that has trained. A
+    # script with its own checkpoints may have done so without showing a step.
+    has_trained = step > first_step or _may_have_unseen_steps(group)
+    if verdict.cause not in ERRORS or not has_trained:
         return RestartRefusal(reason, "")
     errors = [
         failure
@@ -338,7 +340,21 @@ def _judge_user_error(group: Group, verdict: FailureVerdict) -> RestartRefusal |
     # go back to. So each restart would only skip the failing code.
     if {step - 2, step - 1} <= {failure.step for failure in errors}:
         return RestartRefusal(reason, "the script fails after each step")
-    return None if _would_resume(group) else RestartRefusal(reason, "")
+    # A launcher turns a kill into an ordinary exit code. Any job restarts after a kill.
+    if _would_resume(group) or (blamed is not None and blamed.lost_training):
+        return None
+    return RestartRefusal(reason, "")
+
+
+def _may_have_unseen_steps(group: Group) -> bool:
+    return not group.progress.reports_steps and _has_own_checkpoints(group)
+
+
+def _has_own_checkpoints(group: Group) -> bool:
+    report = group.protection.report
+    if report is None:
+        return group.spec.restart.resume is not None
+    return report.level is ProtectionLevel.OWN_CHECKPOINTS
 
 
 def _is_other_exception(verdict: FailureVerdict, earlier: Failure) -> bool:
@@ -355,7 +371,7 @@ def _is_other_exception(verdict: FailureVerdict, earlier: Failure) -> bool:
 def _would_resume(group: Group) -> bool:
     """Return whether a restart would continue the training instead of starting it over."""
     level = group.protection.report.level if group.protection.report else None
-    if level is ProtectionLevel.OWN_CHECKPOINTS:
+    if _has_own_checkpoints(group):
         return True
     # Otherwise KeepStep must have the state: the ranks report their steps, and are not known to be
     # unprotected.

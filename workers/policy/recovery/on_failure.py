@@ -31,6 +31,7 @@ from workers.policy.model.group_phase import describe_activity
 from workers.policy.model.observation import AgentObservation, GroupObservation, list_lost_agents
 from workers.policy.model.states import Ending, Restoring
 from workers.policy.recovery.budget import FINAL_REASONS, charge_failure
+from workers.policy.recovery.script_checkpoints import advise_on_restart_error
 
 LAUNCH_S = 180.0  # generous, because a busy machine forks slowly
 
@@ -266,6 +267,8 @@ def _describe_activity(group: Group) -> str:
 def handle_failure(group: Group, now: float, verdict: FailureVerdict) -> Stop:
     """Record an incident, then restart the ranks, or end the attempt if a budget is spent."""
     blamed = group.report_of(verdict.rank)
+    advice = advise_on_restart_error(group, verdict)
+    verdict = replace(verdict, advice=verdict.advice or advice)
     # Charge the restart budget. A refusal says why the ranks must not restart in this attempt. If
     # its outcome is LOST, another attempt follows. Otherwise the job stops.
     group, refusal = charge_failure(group, now, verdict)
@@ -286,7 +289,7 @@ def handle_failure(group: Group, now: float, verdict: FailureVerdict) -> Stop:
         return Stop(group)
     reason, explanation, outcome = refusal
     message = f"{verdict.evidence}; {explanation}" if explanation else verdict.evidence
-    return Stop(group, Ending(outcome, reason, message))
+    return Stop(group, Ending(outcome, reason, f"{message}. {advice}" if advice else message))
 
 
 def handle_unready_nodes(

@@ -1,6 +1,7 @@
-"""PURE: a script that fails on its newest own checkpoint gets one try with the one before.
+"""PURE: explains a script that fails at a restart, before its first step.
 
-The checkpoint's fingerprint goes into the failure's signature, so that later attempts avoid it too.
+If it fails on its newest own checkpoint, it gets one try with the one before. That checkpoint's
+fingerprint goes into the failure's signature, so that later attempts avoid it too.
 """
 
 from __future__ import annotations
@@ -8,12 +9,21 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 
+from keepstep.protocol.report import RankPhase
 from workers.contract.messages import Failure, FailureClass, RankReport
+from workers.policy.diagnosis.protection import DECLARED
 from workers.policy.diagnosis.verdict import FailureVerdict
 from workers.policy.model.group import Group
-from workers.policy.model.observation import GroupObservation
+from workers.policy.model.observation import GroupObservation, find_script_checkpoint
+from workers.policy.recovery.budget import ERRORS
 
 _SIGNATURE_PREFIX = "own_checkpoint "
+_AFTER_START = (RankPhase.RESTORE, RankPhase.DONE)
+_FIRST_START = (
+    "The script failed at a restart, before its first step. "
+    "Files of its first start are a likely cause: let it reuse or overwrite them"
+)
+_OWN_RESUME = "Also check that it can load its checkpoint with `restart.resume.args`"
 
 
 def blame_checkpoint(
@@ -23,8 +33,7 @@ def blame_checkpoint(
     group: Group,
 ) -> FailureVerdict:
     """Blame an error before the first step on the script's checkpoint, if there is an older one."""
-    statuses = [agent.status for agent in observation.agents if agent.status]
-    fingerprint = next(filter(None, (status.script_checkpoint for status in statuses)), None)
+    fingerprint = find_script_checkpoint(observation).fingerprint
     if fingerprint is None or verdict.kind != FailureClass.USER:
         return verdict
     if any(rank.first_step_at or rank.has_updates for rank in ranks):
@@ -40,6 +49,21 @@ def blame_checkpoint(
         evidence=f"the script failed on a checkpoint that may be half-written: {verdict.evidence}",
         signature=_SIGNATURE_PREFIX + fingerprint,
     )
+
+
+def advise_on_restart_error(group: Group, verdict: FailureVerdict) -> str:
+    """Return the likely causes if a script that has trained fails before it trains again."""
+    first_step = group.spec.origin.step if group.spec.origin else 0
+    rehearsal = group.protection.rehearsal
+    is_rehearsing = rehearsal is not None and rehearsal.verdict is None
+    has_trained = (group.progress.reached_step or 0) > first_step or is_rehearsing
+    if verdict.kind != FailureClass.USER or verdict.cause not in ERRORS or not has_trained:
+        return ""
+    # An error inside ``run.restore`` has its own remedy.
+    if any(rank.step or rank.has_updates or rank.phase in _AFTER_START for rank in group.ranks):
+        return ""
+    takes_checkpoint = group.spec.restart.resume and group.protection.report == DECLARED
+    return f"{_FIRST_START}. {_OWN_RESUME}" if takes_checkpoint else _FIRST_START
 
 
 def list_rejected(failures: Sequence[Failure]) -> tuple[str, ...]:

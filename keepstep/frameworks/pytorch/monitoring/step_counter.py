@@ -20,7 +20,6 @@ import weakref
 from collections import Counter, deque
 from collections.abc import Iterator
 from functools import cache
-from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import torch
@@ -32,10 +31,16 @@ from torch.optim.optimizer import (
 
 from keepstep.common.protection_reports import require_protection
 from keepstep.common.training_exit import watch_training
+from keepstep.frameworks.pytorch.monitoring.learning_rates import (
+    LearningRateLog,
+    LoggedUpdate,
+    read_rate,
+)
 from keepstep.patches.patch import PatchMismatch
 from keepstep.patches.pytorch import STEP_COUNTING
 from keepstep.protocol.node_files import NodeFiles
 from keepstep.protocol.protection import NEVER_RESTORES
+from keepstep.protocol.rank_config import read_environment
 from keepstep.protocol.status_page import StatusPage, unix_time
 
 if TYPE_CHECKING:
@@ -158,11 +163,12 @@ class _StepCounter:
         elif publisher.pid != os.getpid():  # this is a fork of the process that counts
             self._is_off = True
         elif update == self._lead:
-            publisher.finish_step(publisher.status_page.step + 1)
+            publisher.finish_step(publisher.status_page.step + 1, optimizer)
         elif self._lead.optimizer() is None or self._uncounted[update] >= TAKEOVER_UPDATES:
             # The lead is gone or idle, so this update takes over, and its uncounted runs become
             # steps.
-            publisher.finish_step(publisher.status_page.step + self._uncounted[update])
+            publisher.follow_count(_read_optimizer_step(optimizer))
+            publisher.finish_step(publisher.status_page.step + self._uncounted[update], optimizer)
         else:
             return  # another update within the lead's step
         self._lead = update
@@ -180,19 +186,23 @@ class _StepCounter:
         if status_page is None:
             self._is_off = True
             return
-        self._publisher = _StepPublisher(status_page)
+        publisher = self._publisher = _StepPublisher(status_page)
+        number = _read_optimizer_step(optimizer)
+        publisher.follow_count(number)
+        step = status_page.step + 1
         # If the job is a shell script, an earlier program in it may have counted steps on this
-        # page.
-        step = None if status_page.step else _read_optimizer_step(optimizer)
-        if step:
-            # The optimizer has counted more updates than this process has made, so it has loaded a
-            # checkpoint.
-            has_resumed = step > updates
-            status_page.restored(step - 1 if has_resumed else 0)
-        else:
-            # We cannot tell where this training began, so just go on with the page's count.
-            step = status_page.step + 1
-        self._publisher.finish_step(step)
+        # page. Then we cannot tell where this training began, and go on with the page's count.
+        if number and not status_page.step:
+            step = number
+            first_run = publisher.rates.find(number)
+            # An optimizer that has counted more updates than this process has loaded a checkpoint.
+            if number > updates:
+                status_page.restored(number - 1)
+                publisher.rates.check_resume(number, read_rate(optimizer.param_groups[0]))
+            # A script that builds an optimizer for each round may rightly resume with a new one.
+            elif first_run is None or first_run.step == number:
+                status_page.restored(0)
+        publisher.finish_step(step, optimizer)
 
 
 _counter = _StepCounter()
@@ -219,15 +229,15 @@ def _read_optimizer_step(optimizer: Optimizer) -> int | None:
 def _claim_status_page() -> StatusPage | None:
     """Return the rank's page for counted steps.
 
-    None outside of a job, in a study, or while another process of the rank counts.
+    None outside of a job, in a trial without a kill, or while another process of the rank counts.
     """
-    shm = os.environ.get("KEEPSTEP_SHM")
-    if not shm or "KEEPSTEP_TRIAL" in os.environ:
+    config = read_environment()
+    if config.shm is None or (config.trial and not config.trial.pauses):
         return None
     import fcntl  # Windows lacks it
 
-    files = NodeFiles(Path(shm))
-    rank = int(os.environ["KEEPSTEP_RANK"])
+    files = NodeFiles(config.shm)
+    rank = config.position.rank
     try:
         # Lock the rank's main page, so that only one of its processes counts. We never close this
         # descriptor, so the lock lasts until this process ends.
@@ -236,7 +246,7 @@ def _claim_status_page() -> StatusPage | None:
         return None
     # Continue the page of an earlier program in the job's shell script, but not one from before a
     # restart. A generation is one start of all ranks.
-    generation = int(os.environ["KEEPSTEP_GENERATION"])
+    generation = config.position.generation
     with contextlib.suppress(FileNotFoundError):
         status_page = StatusPage.open(files.counted_steps(rank))
         if status_page.read().generation == generation:
@@ -245,7 +255,7 @@ def _claim_status_page() -> StatusPage | None:
 
 
 class _StepPublisher:
-    """Publishes steps with their times.
+    """Publishes steps with their times, and logs their learning rates.
 
     The excess of an unusually long one counts as work between steps, such as an evaluation.
     """
@@ -253,6 +263,8 @@ class _StepPublisher:
     def __init__(self, status_page: StatusPage) -> None:
         self.status_page = status_page
         self.pid = os.getpid()
+        self.rates = LearningRateLog(read_environment())
+        self._next_number: int | None = None  # in the lead's own count, if it has one
         earlier = status_page.read().times
         # These totals continue those of an earlier program of this rank.
         self._timed_steps = earlier.steps if earlier else 0
@@ -261,8 +273,16 @@ class _StepPublisher:
         self._recent_step_times_s: deque[float] = deque(maxlen=15)
         self._last_step_time: float | None = None
 
-    def finish_step(self, step: int) -> None:
+    def follow_count(self, number: int | None) -> None:
+        """Take over a new lead's own count, at the update that it has just made."""
+        self._next_number = number
+
+    def finish_step(self, step: int, optimizer: Optimizer) -> None:
         """Add the time since the last step to the totals, and publish them with ``step``."""
+        if self._next_number:
+            rate = read_rate(optimizer.param_groups[0])
+            self.rates.add(LoggedUpdate(self._next_number, step, rate))
+            self._next_number += 1
         now = time.perf_counter()
         if self._last_step_time is not None:
             elapsed_s = now - self._last_step_time

@@ -74,7 +74,11 @@ def describe_cost(job: Job) -> str | None:
     if report.level is ProtectionLevel.SNAPSHOTS:
         return _describe_snapshots(job)
     if report.level is ProtectionLevel.OWN_CHECKPOINTS:
-        return "A failure repeats the steps since the script's newest checkpoint"
+        text = "A failure repeats the steps since the script's newest checkpoint"
+        if job.protection.has_resumed:
+            return text
+        advice = "" if job.spec.rehearse else ". To find out early, submit with `--rehearse`"
+        return f"{text}, if it can resume. No restart has shown that yet{advice}"
     loss = _estimate_loss_from_start(job)
     so_far = f" and repeats {format_steps(loss.steps, loss.seconds)}" if loss else ""
     text = f"After a failure, the training starts over{so_far}, unless the script resumes by itself"
@@ -82,6 +86,20 @@ def describe_cost(job: Job) -> str | None:
         f"{text}. A restart may overwrite the script's results. "
         "To forbid restarts, set `restart.enabled: false`"
     )
+
+
+def describe_rehearsal(job: Job) -> str:
+    """Return the verdict on the job's rehearsal, or what that waits for."""
+    rehearsal = job.protection.rehearsal
+    if rehearsal and rehearsal.verdict:
+        return rehearsal.message
+    if job.state.final:
+        return "The job ended before its rehearsal had a result."
+    if rehearsal:
+        return "KeepStep has killed a rank, and waits for the job to train again."
+    resume = job.spec.restart.resume
+    state = f"a new checkpoint matches {resume.when}" if resume else "the job has saved its state"
+    return f"KeepStep kills a rank once {state}."
 
 
 def _describe_snapshots(job: Job) -> str:

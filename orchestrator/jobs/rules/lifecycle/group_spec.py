@@ -101,6 +101,7 @@ def build_group_spec(job: Job, attempt: Attempt, layout: StorageLayout) -> Group
         success=_convert_section(Success, spec.success),
         outputs=dict(spec.outputs),
         trial=_build_trial(spec, first_step),
+        rehearse=spec.rehearse,
         revision=job.scheduling.revision,
         first_generation=attempt.first_generation,
         # The ``prior_`` fields hand on what earlier attempts have learned.
