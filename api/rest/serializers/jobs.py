@@ -94,7 +94,7 @@ def serialize_job(
 
 def _serialize_rehearsal(job: Job) -> schemas.Rehearsal:
     rehearsal = job.protection.rehearsal
-    verdict = rehearsal.verdict.value if rehearsal and rehearsal.verdict else None
+    verdict: Any = rehearsal.verdict.value if rehearsal and rehearsal.verdict else None
     return schemas.Rehearsal(verdict=verdict, message=describe_rehearsal(job))
 
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import venv
-from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
@@ -19,6 +18,7 @@ LIBRARIES = {
     "transformers/__init__.py": "",
     "transformers/trainer.py": "class Trainer:\n    def train(self): print('trained')",
 }
+OTHER_VERSION = "KEEPSTEP_NUMPY=cpython-27:/"  # so that the job's NumPy does not fit
 TRAINS = "from transformers.trainer import Trainer; print('imported'); Trainer().train()"
 
 
@@ -45,7 +45,7 @@ def run_rank(home: Path, script: str, *command: str, framework: str = "plain") -
 
 def test_an_interpreter_without_numpy_steps_down_when_it_trains_even_if_pythonpath_is_replaced(tmp_path: Path, site: Path) -> None:
     (site / "hooks.pth").write_text(PATH_LINE)
-    before, said, after = run_rank(tmp_path, TRAINS, "env", "PYTHONPATH=.", "../other/bin/python", "case.py").splitlines()
+    before, said, after = run_rank(tmp_path, TRAINS, "env", "PYTHONPATH=.", OTHER_VERSION, "../other/bin/python", "case.py").splitlines()
     assert (before, after) == ("imported", "trained")
     assert "Protection: none" in said
     assert "No module named numpy" in said
@@ -56,12 +56,8 @@ def test_callbacks_can_be_turned_off(tmp_path: Path) -> None:
     assert run_rank(tmp_path, TRAINS, "env", "KEEPSTEP_CALLBACKS=0", "../other/bin/python", "case.py") == "imported\ntrained\n"
 
 
-def test_another_interpreter_needs_only_numpy_and_xxhash(tmp_path: Path, site: Path) -> None:
-    for name in ("numpy", "xxhash"):
-        found = find_spec(name)
-        assert found is not None
-        for folder in Path(str(found.origin)).parents[1].glob(f"{name}*"):
-            (site / folder.name).symlink_to(folder)
+@pytest.mark.usefixtures("site")
+def test_another_interpreter_needs_no_packages(tmp_path: Path) -> None:
     assert run_rank(tmp_path, "import keepstep; print(keepstep.start().rank)", "../other/bin/python", "case.py") == "0\n"
 
 

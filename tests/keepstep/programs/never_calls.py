@@ -23,10 +23,10 @@ def by_group():
     optimizer.param_groups = groups
 
 
-def load():
+def load(count=100.0):
     get_optimizer_state_dict(model, optimizer)
     saved = optimizer.state_dict()
-    optimizer.load_state_dict(saved | {"state": {key: state | {"step": torch.tensor(100.0)} for key, state in saved["state"].items()}})
+    optimizer.load_state_dict(saved | {"state": {key: state | {"step": torch.tensor(count)} for key, state in saved["state"].items()}})
 
 
 other = torch.optim.Adam(model.parameters())
@@ -40,6 +40,12 @@ if style == "calls":
 for step in range(5):
     if (style, step) in (("loads", 0), ("loads-late", 3)):
         load()
+    if style in ("goes-on", "new-rate") and step == 0:
+        load(2.0)
+        optimizer.param_groups[0]["lr"] *= 2 if style == "new-rate" else 1
+    if (style, step) == ("rounds", 2):
+        optimizer = torch.optim.Adam(model.parameters())
+        update = optimizer.step
     if (style, step) == ("evaluates", 3):
         time.sleep(1.1)
     if (style, step) == ("switches", 2):

@@ -18,7 +18,7 @@ START_S, NODE_HOUR = 10.0, 36.0
 
 @dataclass(frozen=True)
 class Figures:
-    """The parts of a step are in seconds. The loss after n steps is ``learns`` / n. ``kill``: other fields of that incident."""
+    """The parts of a step are in seconds. The loss after n steps is ``learns`` / n. ``verdict``: of its rehearsal."""
 
     compute: float = 1.0
     data_wait: float | None = 0.0
@@ -33,7 +33,7 @@ class Figures:
     fails: bool = False
     probe: PreflightProbe | None = None
     last_step: int = 10**9
-    kill: dict[str, Any] | None = None
+    verdict: str | None = "exact"
     events: tuple[str, ...] = ()
 
 
@@ -70,9 +70,10 @@ def _make_trial(spec: Spec, given: Figures) -> Trial:
     ledger: Any = {"held_seconds": held_s, "buckets": {"startup": given.start_s}, "currency": "USD"}
     ledger |= {"cost": cost, "missing_prices": []} if given.is_priced else {"cost": None, "missing_prices": ["gpu_hour"]}
     ledger["verdict"] = {"kind": "communication" if given.communication else "compute", "message": ""}
-    kill: Any = {"drill": "kill", "recovery_seconds": given.recovery_s, "restored_from": "memory", "warnings": []}
-    kill |= {"verification": "exact", "verification_detail": "Step 7 is equal", "last_step": 7} | (given.kill or {})
+    kill: Any = {"drill": "rehearsal", "recovery_seconds": given.recovery_s, "last_step": 7}
     incidents = [kill] if spec["trial"] and any(pause <= steps for pause in spec["trial"]["pauses"]) else []
+    verdict = ("differs" if given.fails else given.verdict) if incidents else None
+    job["rehearsal"] = {"verdict": verdict, "message": f"It was {verdict}"} if spec["rehearse"] else None
     if given.fails:
         job |= {"state": "FAILED", "reason": "UserError", "message": "out of memory", "message_source": "control", "best_step": 1}
         return Trial(job, ledger, incidents=incidents)

@@ -1,4 +1,4 @@
-"""What the study resume concludes from the incident of its kill."""
+"""What the study resume concludes from its rehearsal."""
 
 from __future__ import annotations
 
@@ -12,13 +12,11 @@ from tests.keepstep.studies.made_trials import Figures, concluded
     ("given", "verdict"),
     [
         (Figures(), "exact"),
-        (Figures(kill={"verification": "close"}), "close"),
-        (Figures(kill={"verification": "differs"}, events=(EventReason.RESUME_DIFFERS,)), "differs"),
+        (Figures(verdict="close"), "close"),
+        (Figures(verdict="differs"), "differs"),
         (Figures(events=(EventReason.LOOP_STARTS_OVER,)), "differs"),
-        (Figures(kill={"restored_from": "none", "verification": "unverified"}), "differs"),
         (Figures(fails=True), "differs"),
-        (Figures(kill={"verification": "unverified"}), "unknown"),
-        (Figures(kill={"warnings": [{"reason": EventReason.STATE_NOT_SAVED}]}), "unknown"),
+        (Figures(verdict="unverified"), "unknown"),
         (Figures(fails=True, last_step=1), "unknown"),
         (Figures(last_step=2), "unknown"),
     ],

@@ -109,7 +109,7 @@ FAST = {"ranks": 2, "nodes": 2, "bus_bytes_per_second": 1e11, "latency_seconds":
         ({"data_wait": 1.0}, {"files": 10**6, "median_file_bytes": 5000}, {}, "small files", "problem", "1,000,000 files"),
         ({}, {"shared_memory_free_bytes": 10**9}, {}, "memory for snapshots", "problem", "Enlarge /dev/shm"),
         ({}, {}, {}, "checkpoint interval", "problem", "wrote no checkpoint"),
-        ({"kill": {"verification": "unverified"}}, {}, {}, "resume", "problem", "could not verify"),
+        ({"verdict": "unverified"}, {}, {}, "resume", "problem", "unverified"),
         ({"events": ("NoMixedPrecision",)}, {}, {}, "mixed precision", "ok", "found no mixed precision"),
         ({}, {}, {"max_cost": 200}, "time and cost", "problem", "cost 200.20 USD"),
     ],

@@ -19,7 +19,7 @@ from tests.workers.make import END, GENERATION, NOW, ended, group, ranks_seen, s
 from workers.agent.files import job_files
 from workers.contract.agent_messages import OutputsResult
 from workers.contract.messages import FailureClass, Outcome
-from workers.files.outputs import BadOutputError, read_manifest, store_outputs
+from workers.files.outputs import BadOutputError, list_outputs, read_manifest, store_outputs
 from workers.files.tree import Changed
 from workers.policy.machine import decide_group
 from workers.policy.model.states import Ended, Training
@@ -179,3 +179,11 @@ def test_outputs_that_cannot_be_stored_end_the_attempt(tmp_path: Path, monkeypat
             assert "its outputs were not stored" in running.coordinator.group.ending.message
 
     asyncio.run(run())
+
+
+@pytest.mark.parametrize("name", [".venv/pyvenv.cfg", "env/conda-meta/history", "wheels/CACHEDIR.TAG", "a/__pycache__/b.pyc", ".cache/c"])
+def test_environments_and_caches_are_no_results(tmp_path: Path, name: str) -> None:
+    for path in (name, f"{name.rpartition('/')[0]}/more", "weights"):
+        (tmp_path / "work/out" / path).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / "work/out" / path).touch()
+    assert [*list_outputs(spec(outputs={"model": "out"}), tmp_path)["model"].files] == ["out/weights"]

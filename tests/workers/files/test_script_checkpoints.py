@@ -104,15 +104,15 @@ def saved_thrice(tmp_path: Path) -> Script:
 
 
 def test_a_rejected_checkpoint_gives_way_to_the_one_before(saved_thrice: Script) -> None:
-    assert saved_thrice.start(saved_thrice.start().fingerprint).arguments == ("e2",)
+    assert saved_thrice.start(saved_thrice.start().status.fingerprint).arguments == ("e2",)
 
 
 def test_the_one_before_is_not_blamed_in_turn(saved_thrice: Script) -> None:
-    assert saved_thrice.start(saved_thrice.start().fingerprint).fingerprint is None
+    assert saved_thrice.start(saved_thrice.start().status.fingerprint).status.fingerprint is None
 
 
 def test_a_rejected_checkpoint_counts_once_it_is_saved_again(saved_thrice: Script) -> None:
-    rejected = saved_thrice.start().fingerprint
+    rejected = saved_thrice.start().status.fingerprint
     saved_thrice.save({"e3/model": b"three"})
     assert saved_thrice.start(rejected).arguments == ("e3",)
 
@@ -121,13 +121,13 @@ def test_the_only_checkpoint_is_never_blamed(tmp_path: Path) -> None:
     script = Script(tmp_path, "*")
     script.save({"e1": b"one"})
     (script.work / "latest").symlink_to("e1")
-    assert script.start().fingerprint is None
+    assert script.start().status.fingerprint is None
 
 
 def test_no_checkpoint_is_blamed_if_the_script_chooses_it(tmp_path: Path) -> None:
     script = Script(tmp_path, "e*", args=("--resume",))
     script.save({"e1": b"one", "e2": b"two"})
-    assert script.start().fingerprint is None
+    assert script.start().status.fingerprint is None
 
 
 def test_a_retry_gets_the_two_newest_checkpoints(saved_thrice: Script, tmp_path: Path) -> None:
@@ -145,7 +145,7 @@ def test_a_retry_that_has_saved_keeps_its_own_checkpoint(saved_thrice: Script, t
 
 def test_a_link_does_not_lead_out_of_a_container(tmp_path: Path) -> None:
     (Script(tmp_path, "last").work / "last").symlink_to("/etc/passwd")
-    assert ScriptCheckpoints(tmp_path, "last", reaches_outside=False).list_newest_first(Mock()) == []
+    assert ScriptCheckpoints(tmp_path, ResumePolicy("last"), reaches_outside=False).list_newest_first(Mock()) == []
 
 
 @pytest.mark.parametrize(
@@ -172,3 +172,24 @@ def test_arguments_reach_the_program(command: str, end: list[str]) -> None:
 def test_a_resume_that_cannot_work_is_refused(when: str, fields: dict[str, Any], said: str) -> None:
     with pytest.raises(ValidationError, match=said):
         JobSpec.model_validate({"framework": "plain", "command": "t", "restart": {"resume": {"when": when, "args": ["-r"]}}} | fields)
+
+
+@pytest.mark.parametrize(
+    ("when", "name", "number"),
+    [
+        ("state_*.pt", "state_000060.pt", "60"),
+        ("v2/optim_*_rank0.h5", "v2/optim_60_rank0.h5", "60"),
+        ("**/step-*/model2", "run1/step-60/model2", "60"),
+        ("*.ckpt", "epoch=3-step=60.ckpt", "60"),
+    ],
+)
+def test_the_number_is_the_last_one_that_the_wildcards_match(tmp_path: Path, when: str, name: str, number: str) -> None:
+    script = Script(tmp_path, when, ("--step={number}",))
+    script.save({name: ZIP})
+    assert script.start().arguments == (f"--step={number}",)
+
+
+def test_a_name_without_a_number_is_skipped_if_the_script_needs_one(tmp_path: Path) -> None:
+    script = Script(tmp_path, "model_*.pt", ("{number}",))
+    script.save({"model_20.pt": ZIP, "model_best.pt": ZIP})
+    assert script.start().arguments == ("20",)

@@ -37,6 +37,18 @@ def test_each_step_counts_once(warm: Warm, shm: Path, style: str, step: int | No
     assert (report.step, report.loaded_step, report.restored_at) == (step, loaded, None)
 
 
+@pytest.mark.parametrize(("style", "verification"), [("goes-on", "unverified"), ("new-rate", "differs"), ("loads", None)])
+def test_a_restart_compares_the_rate_of_its_first_update(warm: Warm, shm: Path, style: str, verification: str | None) -> None:
+    watched(warm, shm, "two")
+    verdict = watched(warm, shm, style).verdict
+    assert (verdict and verdict.worst.verification) == verification
+
+
+def test_a_new_optimizer_is_no_sign_of_starting_over_if_the_script_has_changed_it_before(warm: Warm, shm: Path) -> None:
+    watched(warm, shm, "rounds")
+    assert watched(warm, shm, "two").report.loaded_step is None
+
+
 def test_an_evaluation_is_work_between_steps(warm: Warm, shm: Path) -> None:
     times = watched(warm, shm, "evaluates").report.times
     assert (times.steps, times.data_wait, times.between_steps > 1) == (4, None, True)

@@ -103,8 +103,9 @@ def test_too_little_protection_ends_the_job_without_retries(demanded: str, ranks
     [
         pytest.param({}, counted(), 0, id="the first start"),
         pytest.param({"prior_counted_step": 40}, counted(), 1, id="no protection"),
-        pytest.param({"prior_counted_step": 40}, counted(loaded_step=4), 1, id="no protection, but a loaded optimizer"),
-        pytest.param({"prior_counted_step": 40} | RESUME, counted(loaded_step=0), 0, id="its own checkpoints, but a new optimizer"),
+        pytest.param({"prior_counted_step": 40}, counted(loaded_step=4), 0, id="no protection, but a loaded optimizer"),
+        pytest.param({"prior_counted_step": 40} | RESUME, counted(loaded_step=0), 1, id="its own checkpoints, but a new optimizer"),
+        pytest.param({"prior_counted_step": 40} | RESUME, counted(), 0, id="an optimizer without a count"),
         pytest.param(RESUME, both(started_at=NOW - 31), 0, id="no steps"),
         pytest.param({"prior_best_step": 40}, [rank(n, restored=0, step=1) for n in range(2)], 1, id="nothing restored"),
         pytest.param({"prior_best_step": 40}, [rank(n, restored=30) for n in range(2)], 0, id="restored"),

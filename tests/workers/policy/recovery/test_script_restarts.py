@@ -9,6 +9,8 @@ import pytest
 
 from keepstep.protocol.protection import NEVER_RESTORES
 from tests.workers.make import NOW, ends, error, group, idle, look, recovery, silent, spec, status
+from workers.contract.agent_messages import ScriptCheckpointStatus
+from workers.contract.group_spec import ResumePolicy
 from workers.contract.messages import Failure, FailureClass, Incident, Outcome, RankReport, RankState
 from workers.policy.machine import decide_group
 from workers.policy.model.group import Group
@@ -29,7 +31,7 @@ def unadapted(state: State = TRAINING, failures: tuple[Failure, ...] = (), **res
 
 
 def after(before: Group, report: RankReport, checkpoint: str | None = None) -> Group:
-    return decide_group(before, look(status(0, report, script_checkpoint=checkpoint)), NOW).group
+    return decide_group(before, look(status(0, report, script_checkpoint=ScriptCheckpointStatus(fingerprint=checkpoint))), NOW).group
 
 
 def test_an_unprotected_script_restarts_after_a_fault() -> None:
@@ -38,6 +40,22 @@ def test_an_unprotected_script_restarts_after_a_fault() -> None:
 
 def test_an_unprotected_script_does_not_restart_after_its_own_error() -> None:
     assert after(unadapted(), replace(RAISED, **AFTER_STEPS)).ending.outcome is Outcome.FAILED
+
+
+def test_an_unprotected_script_restarts_if_its_launcher_hides_a_kill() -> None:
+    assert after(unadapted(), replace(ENDED, exit_code=1, lost_training=True, **AFTER_STEPS)).state == Stopping(NOW)
+
+
+def test_a_script_with_its_own_checkpoints_gets_another_try_without_visible_steps() -> None:
+    assert after(unadapted(resume=ResumePolicy("*.npz")), RAISED).state == Stopping(NOW)
+
+
+def test_an_error_at_a_restart_points_to_the_files_of_the_first_start() -> None:
+    assert "Files of its first start" in after(unadapted().with_progress(counted_step=9), RAISED).ending.message
+
+
+def test_an_error_at_the_first_start_points_to_no_files() -> None:
+    assert "Files" not in after(unadapted(), RAISED).ending.message
 
 
 @pytest.mark.parametrize(("report", "reason"), [(KILLED, "BudgetSpent"), (RAISED, "UserError")])

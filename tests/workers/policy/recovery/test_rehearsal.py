@@ -1,0 +1,148 @@
+"""A rehearsal kills a rank once the job can resume, and says how the restart has gone."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from keepstep.protocol.protection import NEVER_RESTORES
+from keepstep.protocol.reasons import EventReason
+from keepstep.protocol.report import MeasuredSaves
+from keepstep.protocol.verification import Verification
+from tests.workers.make import (
+    GENERATION,
+    MEMORY_40,
+    NOTHING,
+    NOW,
+    TRAINS,
+    change_group,
+    ended,
+    ends,
+    error,
+    look,
+    rank,
+    silent,
+    spec,
+    status,
+)
+from workers.contract.agent_messages import ScriptCheckpointStatus
+from workers.contract.group_spec import ResumePolicy
+from workers.contract.messages import Outcome, RankReport, ResumeResult, SafeSteps
+from workers.contract.protection import Rehearsal
+from workers.policy.machine import decide_group
+from workers.policy.model.actions import KillRank
+from workers.policy.model.group import Group, GroupDecision
+from workers.policy.model.states import Ended, Ending
+
+WAITING = replace(TRAINS, spec=spec(rehearse=True))
+RESUMED = replace(WAITING, restore=MEMORY_40).with_protection(rehearsal=Rehearsal(GENERATION - 1))
+OWN = change_group(WAITING, spec=spec(rehearse=True, resume=ResumePolicy("*.pt")), reports_steps=False, best_step=None, restore=NOTHING)
+OWN_RESUMED = replace(OWN, resumes=(ResumeResult(GENERATION, Verification.UNVERIFIED),)).with_protection(
+    rehearsal=Rehearsal(GENERATION - 1)
+)
+UNSEEN = (silent(0, started_at=NOW - 40), silent(1, started_at=NOW - 40))
+KILL = KillRank(GENERATION, 1)
+
+
+def decide(group: Group, ranks: tuple[RankReport, ...], **checkpoint: Any) -> GroupDecision:
+    return decide_group(group, look(*(status(one.rank, one, script_checkpoint=ScriptCheckpointStatus(**checkpoint)) for one in ranks)), NOW)
+
+
+def saved(step: int = 30, every: int = 10) -> tuple[RankReport, ...]:
+    return tuple(rank(n, restored=0, safe=SafeSteps(40, step, 0), save_costs=MeasuredSaves(every, 0, 0)) for n in range(2))
+
+
+def counted(loaded_step: int) -> tuple[RankReport, ...]:
+    return tuple(silent(n, counted=True, step=loaded_step + 1, loaded_step=loaded_step) for n in range(2))
+
+
+def verdict_of(decision: GroupDecision) -> Verification | None:
+    return decision.group.protection.rehearsal.verdict
+
+
+@pytest.mark.parametrize(
+    ("ranks", "is_killed"),
+    [
+        pytest.param(saved(30), True, id="a step after the snapshot"),
+        pytest.param(saved(0), False, id="no snapshot"),
+        pytest.param(saved(1), False, id="too early"),
+        pytest.param(saved(40), False, id="no step to repeat"),
+        pytest.param(saved(40, every=1), True, id="a snapshot after each step"),
+    ],
+)
+def test_the_kill_waits_for_a_snapshot_and_a_step_to_repeat(ranks: tuple[RankReport, ...], is_killed: bool) -> None:
+    assert (KILL in decide(WAITING, ranks).actions) == is_killed
+
+
+@pytest.mark.parametrize("has_newer", [False, True])
+def test_the_kill_waits_for_the_scripts_own_checkpoint(has_newer: bool) -> None:
+    assert (KILL in decide(OWN, UNSEEN, has_newer=has_newer).actions) == has_newer
+
+
+def test_the_kill_is_repeated_only_in_its_own_generation() -> None:
+    assert KILL in decide(decide(WAITING, saved()).group, saved(0)).actions
+    assert KILL not in decide(RESUMED, saved()).actions
+
+
+def test_no_job_is_killed_unasked() -> None:
+    assert KILL not in decide(TRAINS, saved()).actions
+
+
+@pytest.mark.parametrize("verification", [Verification.EXACT, Verification.CLOSE, Verification.UNVERIFIED])
+def test_the_job_trains_on_with_the_verdict_of_its_resume(verification: Verification) -> None:
+    decision = decide(replace(RESUMED, resumes=(ResumeResult(GENERATION, verification),)), saved())
+    assert (verdict_of(decision), ends(decision.group)) == (verification, None)
+
+
+def test_the_verdict_is_reported_once() -> None:
+    group = decide(replace(RESUMED, resumes=(ResumeResult(GENERATION, Verification.EXACT),)), saved()).group
+    assert [event.reason for event in decide(group, saved()).group.event_log.events] == [EventReason.REHEARSED]
+
+
+def test_unsaved_state_leaves_a_matching_step_in_doubt() -> None:
+    group = replace(RESUMED, resumes=(ResumeResult(GENERATION, Verification.EXACT),)).with_event(NOW, EventReason.STATE_NOT_SAVED, "ema")
+    assert verdict_of(decide(group, saved())) is Verification.UNVERIFIED
+
+
+@pytest.mark.parametrize("reason", [EventReason.RESUME_DIFFERS, EventReason.STARTED_OVER, EventReason.LOOP_STARTS_OVER])
+def test_a_wrong_resume_ends_the_job_with_its_cause(reason: EventReason) -> None:
+    ending = decide(RESUMED.with_event(NOW, reason, "Seed the split"), saved()).group.ending
+    assert (ending.outcome, ending.message) == (Outcome.FAILED, "The rehearsal failed. Seed the split.")
+
+
+def test_a_job_without_protection_ends_at_its_first_step() -> None:
+    group = change_group(WAITING, reports_steps=False, best_step=None)
+    assert NEVER_RESTORES.remedy in decide(group, counted(0)).group.ending.message
+
+
+@pytest.mark.parametrize(
+    ("ranks", "checkpoint", "verdict"),
+    [
+        pytest.param(counted(30), {"path": "30.pt"}, Verification.UNVERIFIED, id="it steps"),
+        pytest.param(counted(0), {"path": "30.pt"}, Verification.DIFFERS, id="with a new optimizer"),
+        pytest.param(UNSEEN, {"path": "30.pt"}, None, id="it may still be loading"),
+        pytest.param(UNSEEN, {"path": "30.pt", "has_newer": True}, Verification.UNVERIFIED, id="it has saved again"),
+        pytest.param(UNSEEN, {"has_newer": True}, Verification.DIFFERS, id="it got no checkpoint"),
+    ],
+)
+def test_a_scripts_own_resume_never_counts_as_exact(ranks: tuple[RankReport, ...], checkpoint: Any, verdict: Verification | None) -> None:
+    group = change_group(OWN_RESUMED, has_stepped=False, counted_step=35 if ranks[0].counted else None)
+    decision = decide(group, ranks, **checkpoint)
+    assert (verdict_of(decision), decision.group.protection.has_resumed) == (verdict, verdict is Verification.UNVERIFIED)
+
+
+def test_a_script_that_fails_after_the_kill_learns_the_likely_causes() -> None:
+    raised = replace(ended(0, 1, error=error("KeyError")), step=None, reports_steps=False, restored_at=None)
+    message = decide(OWN_RESUMED.with_generation(has_stepped=False), (raised, UNSEEN[1]), path="30.pt").group.history.incidents[-1].message
+    assert "Files of its first start" in message
+    assert "restart.resume.args" in message
+
+
+@pytest.mark.parametrize(
+    ("group", "outcome", "verdict"),
+    [(RESUMED, Outcome.FAILED, Verification.DIFFERS), (WAITING, Outcome.SUCCEEDED, Verification.UNVERIFIED)],
+)
+def test_the_end_of_the_job_ends_its_rehearsal(group: Group, outcome: Outcome, verdict: Verification) -> None:
+    assert verdict_of(decide(replace(group, state=Ended(NOW, Ending(outcome, "", "", save=False))), saved())) is verdict
