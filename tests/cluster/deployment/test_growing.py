@@ -123,7 +123,9 @@ def test_jobs_continue_when_the_cluster_opens_loses_its_head_and_is_taken_down(h
     *_, before, after = wait_for_start(hosts, second, 3)
     assert before[-1] == after[0]
     for job in (first, second):
-        assert "Unreachable" not in [event["reason"] for event in get(f"/jobs/{job}/events?limit=200")["items"]]
+        events = get(f"/jobs/{job}/events?limit=200")["items"]
+        assert "NeedsAction" not in [event["reason"] for event in events]
+        assert not [event for event in events if "only disconnected" in event["message"]]  # it has not waited for its old ranks
     for node in (get("/nodes/host-1"), get("/nodes/host-2")):
         assert node["cordons"] == []
         assert NodeReason.STRIKE not in [event["reason"] for event in node["history"]]

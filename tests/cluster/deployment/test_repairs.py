@@ -108,10 +108,15 @@ def test_jobs_train_through_gpu_faults_without_a_person(cluster: HealingCluster,
     mirrored = cluster.start_job("mirrored", "tensorflow", nodes=1, memory_gb=large_gb)
     filler = cluster.start_job("ddp", "pytorch", name="filler", nodes=1, memory_gb=large_gb)
     sick_nodes = []
+    mirrored_faults = 0
     for number in range(faults):
         for job in (ddp, mirrored):
             wait_for_new_steps(job)
-        sick_nodes.append(mirrored.items("ranks")[0]["node_name"])  # so the fault hits both jobs
+        # A fault there hits both jobs. But the last one goes to a machine that has had none.
+        shared_node = mirrored.items("ranks")[0]["node_name"]
+        spared = {"host-1", "host-2"} - set(sick_nodes)
+        sick_nodes.append(spared.pop() if spared and number == faults - 1 else shared_node)
+        mirrored_faults += sick_nodes[-1] == shared_node
         assert filler.wait_state("RUNNING", LIMIT_S)
         cluster.fail_gpu(sick_nodes[-1], "xid-48" if number % 2 else "xid-79")
         cluster.watch_repair(sick_nodes[-1], kills_server=True)
@@ -124,5 +129,5 @@ def test_jobs_train_through_gpu_faults_without_a_person(cluster: HealingCluster,
     assert cluster.repairs[repairs_before:] == sick_nodes
     assert set(sick_nodes) == {"host-1", "host-2"}
     assert cluster.crashes == {"waiting", "evacuating", "running", "verifying"}
-    for job in (ddp, mirrored):
-        assert [incident["cause"] for incident in job.items("incidents")] == ["hardware"] * faults
+    for job, count in ((ddp, faults), (mirrored, mirrored_faults)):
+        assert [incident["cause"] for incident in job.items("incidents")] == ["hardware"] * count
