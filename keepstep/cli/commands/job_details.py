@@ -118,7 +118,7 @@ def _describe_nodes(job: Job, ranks: Sequence[Rank]) -> str:
 def _describe_recovery(job: Job, incidents: Sequence[Incident]) -> FactRows:
     """Yield what protects the job, what a failure would cost now, and its restarts."""
     yield "protection", show.format_protection(job)
-    if job["rehearsal"]:
+    if job["rehearsal"] and job["rehearsal"]["message"] != job["message"]:
         yield "rehearsal", job["rehearsal"]["message"]
     if job["checkpoint_step"] is not None:
         yield "checkpoint", f"step {job['checkpoint_step']:,}"

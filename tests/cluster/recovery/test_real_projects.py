@@ -42,6 +42,7 @@ def test_a_right_resume_trains_on_without_a_warning(server: Server) -> None:
     job = rehearse(server)
     assert (job["state"], job["restarts"], job["warnings"], job["protection_tested"]) == ("SUCCEEDED", 1, [], True)
     assert "had the same learning rate" in job["rehearsal"]["message"]
+    assert job["rehearsal"]["message"] in server.http.get(f"/api/v1/jobs/{job['id']}/logs").text
 
 
 @pytest.mark.exhaustive

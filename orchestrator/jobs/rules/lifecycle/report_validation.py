@@ -43,6 +43,7 @@ EVENT_REASONS = NOTE_REASONS | {
     EventReason.MEMORY_NOT_LIMITED,
     EventReason.NODES_CHANGED,
     EventReason.RECOVERED,
+    EventReason.REHEARSED,
     Reason.NON_FINITE,
     Reason.STORAGE_UNAVAILABLE,
     EventReason.RESUME_DIFFERS,
