@@ -170,7 +170,7 @@ def assemble_control_plane(
     )
     node_service = NodeService(store.nodes, nodes, clock, wake)
     drills = DrillService(service, references, node_service, store, clock, groups, wake)
-    projects = ProjectService(store, wake, layout, unix_users)
+    projects = ProjectService(store, wake, layout, unix_users, FernetVault(keys))
     reconciler = Reconciler(
         store,
         groups,

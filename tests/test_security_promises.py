@@ -77,6 +77,8 @@ PROMISES = {
     ],
     "`secrets` of jobs": [
         "api/rest/routes/test_secrets.py::test_a_job_shows_the_names_only",
+        "api/security/test_project_defaults.py::test_a_secret_is_stored_encrypted_and_never_shown",
+        "orchestrator/jobs/loop/test_project_secrets.py::test_no_secret_follows_a_retry_into_another_project",
         "workers/logs/test_secret_masking.py::test_a_rank_gets_its_secrets_and_leaks_none",
         "workers/metrics/test_history.py::test_names_are_masked_and_limited",
         "workers/agent/ranks/test_execs.py::test_a_terminal_shows_keys_at_once_but_no_secret",

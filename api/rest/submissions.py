@@ -12,7 +12,7 @@ import tempfile
 import zipfile
 from collections.abc import AsyncIterator
 from contextlib import AbstractContextManager, asynccontextmanager, nullcontext
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import IO, Any
 
@@ -32,6 +32,7 @@ from keepstep.common.validation.limits import MAX_ENTRIES, MAX_PACKED, MAX_UNPAC
 from keepstep.common.validation.secret_detection import find_written_secret
 from keepstep.schemas import FieldProblem
 from orchestrator.jobs.rules.submission.default_framework import choose_framework_fields
+from orchestrator.jobs.rules.submission.project_defaults import add_project_defaults
 from orchestrator.jobs.spec.errors import InvalidSpecError, list_field_errors
 from orchestrator.jobs.spec.job_spec import JobSpec
 from orchestrator.jobs.spec.value_types import SUBMITTED
@@ -138,6 +139,28 @@ async def store_code(use_cases: UseCases, code: StagedBundle) -> None:
 
 
 def validate_spec(
+    use_cases: UseCases, fields: dict[str, Any], code: StagedBundle | None = None
+) -> JobSpec:
+    """Validate the parsed file of a new job, with the defaults of its project.
+
+    The arguments and errors are those of ``validate_own_fields``.
+    """
+    project = use_cases.validator.find_project(fields.get("project"))
+    merged = add_project_defaults(fields, project)
+    try:
+        return validate_own_fields(use_cases, merged, code)
+    except InvalidSpecError as error:
+        # The user would look in vain for a field that the project has added.
+        added = {name for name in merged if merged[name] is not fields.get(name)}
+        hint = f" (project {project.name} has defaults here; `keepstep project list` shows them)"
+        problems = [
+            replace(one, message=one.message + hint) if one.field.split(".")[0] in added else one
+            for one in error.problems
+        ]
+        raise InvalidSpecError(*problems) from error
+
+
+def validate_own_fields(
     use_cases: UseCases, fields: dict[str, Any], code: StagedBundle | None = None
 ) -> JobSpec:
     """Validate a parsed job file, after choosing its framework if it names none.

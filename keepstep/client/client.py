@@ -482,9 +482,9 @@ class Client(NodeClient, AccountClient, TargetClient):
     def change(self, job: str, changes: Mapping[str, Any]) -> Job:
         """Change an active job, such as ``{"priority": 70, "secrets.HF_TOKEN": token}``.
 
-        The other fields are the budgets under ``restart``, ``max_cost`` (None removes the limit; a
+        The other fields are the budgets under ``restart``, ``timeouts.run_hours``, ``max_cost`` (a
         job that the old one has suspended resumes), and ``preemptible`` (only True, so that the job
-        may borrow GPUs). If one change is refused, none is made.
+        may borrow GPUs). None removes a limit. If one change is refused, none is made.
         """
         return cast(
             "Job", self._server.post(_job_path(job), {"set": dict(changes)}, idempotent=True)

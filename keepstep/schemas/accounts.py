@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Literal
+from typing import Any, Literal
 
 from typing_extensions import TypedDict
 
@@ -77,6 +77,10 @@ class Project(TypedDict):
     """The only folders and buckets that its jobs may name. Empty if there is no such list, or if
     you may not view the project's jobs.
     """
+    defaults: dict[str, Any]
+    """Fields for its new jobs, by dotted name. Empty if you may not view the project's jobs."""
+    secrets: list[str]
+    """Names of the secrets that its new jobs get. Empty if you may not view the project's jobs."""
     unix_user: str | None
     """The Unix user that an admin has chosen for its jobs. It overrides `uid`."""
     uid: int | None
@@ -92,7 +96,9 @@ class Project(TypedDict):
     waiting: int
     """Jobs in the queue."""
     warning: str
-    """Empty unless the quotas of all projects promise more than the cluster has."""
+    """Empty unless the quotas of all projects promise more than the cluster has, or you have just
+    set a secret that is too short to mask.
+    """
 
 
 class AuditEntry(TypedDict):

@@ -78,6 +78,18 @@ class Origin(TypedDict):
     url: str
 
 
+class GitCommit(TypedDict):
+    """The commit of a job's code, as the submitter's client has reported it."""
+
+    commit: str
+    branch: str | None
+    """null if HEAD was detached."""
+    changed: bool
+    """true if a tracked file in the uploaded folder differed from the commit, or if the upload has
+    an untracked file.
+    """
+
+
 class Event(TypedDict):
     """One event in a job's history."""
 
@@ -110,8 +122,8 @@ class Job(TypedDict):
     message_source: str
     """Who wrote `message`, like the `source` of an event."""
     next_step: str | None
-    """What to do after a failure that the submitter can repair. It ends with the command to run.
-    null for all other jobs.
+    """What to do after a failure that the submitter can repair, or close to the time limit. It
+    ends with the command to run. null for all other jobs.
     """
     warnings: list[Event]
     """Events that need your attention, such as a wrong resume, an idle GPU or a missing script.
@@ -127,9 +139,13 @@ class Job(TypedDict):
     """What the server chose because the spec left it out, by dotted name, such as
     `resources.processes_per_node`.
     """
+    git: GitCommit | None
+    """null unless KeepStep's client has uploaded the code from a git repository."""
     caveat: str
     """A limit of the job's strategy or resources that your script must respect. May be empty."""
     project: str
+    project_secrets: list[str]
+    """Names of the secrets that it gets from its project."""
     user: str
     """Who submitted it."""
     preemptible: bool

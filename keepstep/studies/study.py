@@ -104,6 +104,7 @@ class Study:
             "success": {},
             "outputs": {},
             "checkpoint": {
+                "every_steps": None,  # the project may have a default
                 "every_seconds": None,
                 "snapshot_every_steps": spec["checkpoint"]["snapshot_every_steps"],
             },

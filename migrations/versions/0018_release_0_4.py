@@ -74,6 +74,8 @@ def upgrade() -> None:
     _merge_names()
     _simplify_accounts()
     _merge_status_columns()
+    for name in ("defaults", "sealed_secrets"):
+        op.add_column("projects", sa.Column(name, sa.Text, nullable=False, server_default="{}"))
     _label_periods()  # last, because it copies the labels that other steps add
 
 

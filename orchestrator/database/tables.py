@@ -402,6 +402,8 @@ PROJECTS = Table(
     _text("unix_user", null=True),
     _json_with_default("cost_limit", "null"),
     _number("uid", null=True),
+    _json_with_default("defaults", "{}"),
+    _json_with_default("sealed_secrets", "{}"),
 )
 
 USERS = Table(

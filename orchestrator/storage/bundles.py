@@ -17,8 +17,11 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import fsspec
+from pydantic import TypeAdapter
 
-from orchestrator.storage.code_archives import BadBundleError
+from keepstep.client.submission.git_commit import COMMIT_RECORD
+from orchestrator.jobs.model.entities import CodeCommit
+from orchestrator.storage.code_archives import ARCHIVE_ERRORS, BadBundleError
 from workers.preparation.bundle import open_bundle
 from workers.storage.folders import open_folder
 
@@ -26,6 +29,8 @@ _log = logging.getLogger(__name__)
 YOUNG_S = 3600.0  # asking for an older bundle renews it
 SHA256 = re.compile(r"[0-9a-f]{64}")
 PART = re.compile(r"[0-9a-f]{64}\.zip\.part-[0-9a-f]{32}")  # a partial file
+MAX_RECORD_BYTES = 8192
+_COMMIT = TypeAdapter(CodeCommit)
 
 
 class BundleStore:
@@ -91,6 +96,14 @@ class BundleStore:
             with self.open(sha) as archive:
                 return archive.namelist()
         except (OSError, zipfile.BadZipFile):
+            return None
+
+    def read_commit(self, sha: str) -> CodeCommit | None:
+        """Return the commit that a bundle names; None if it has no valid, readable record."""
+        try:
+            with self.open(sha) as archive, archive.open(COMMIT_RECORD) as record:
+                return _COMMIT.validate_json(record.read(MAX_RECORD_BYTES))
+        except (*ARCHIVE_ERRORS, OSError):
             return None
 
     def older_than(self, moment: float) -> set[str]:

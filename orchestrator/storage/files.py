@@ -22,7 +22,7 @@ from keepstep.state.tree import StateError
 from orchestrator.errors import NotFoundError, RefusedError
 from orchestrator.storage.checkpoints import ArchiveStream
 from workers.files import index, outputs
-from workers.files.script_files import SCRIPT_TOPS
+from workers.files.script_files import GIT_FOLDER, SCRIPT_TOPS
 from workers.files.tree import MAX_DEPTH, is_below, locate_file, walk_files
 from workers.storage.folders import LocalFolder, Untrusted, open_folder
 from workers.system.memory_budget import ListTooLarge, MemoryBudget
@@ -90,7 +90,7 @@ class JobFileReader:
         """Yield the files at or below ``top``. Raises ListTooLarge if they need too much memory."""
         budget = self._new_budget()
         for file in self._list_candidates(top):
-            if not top or is_below(file.path, top):
+            if (not top or is_below(file.path, top)) and not is_below(file.path, GIT_FOLDER):
                 budget.charge(file.path, file.xxh3 or "")
                 yield file
 

@@ -41,7 +41,7 @@ from workers.files.index import (
     find_newest_versions,
     read_indexes,
 )
-from workers.files.script_files import SCRIPT_TOPS, format_file_names
+from workers.files.script_files import GIT_FOLDER, SCRIPT_TOPS, format_file_names
 from workers.files.tree import (
     Changed,
     TickCallback,
@@ -331,7 +331,7 @@ class FileMirror:
             path: info
             for top in SCRIPT_TOPS
             for path, info in walk_files(self._root, top)
-            if "/__pycache__/" not in path
+            if "/__pycache__/" not in path and not is_below(path, GIT_FOLDER)
         }
         # ``walk_files`` yields a folder only if it cannot list it.
         unlisted_folders = [path for path, info in entries.items() if stat.S_ISDIR(info.st_mode)]

@@ -14,6 +14,7 @@ from workers.storage.folders import LocalFolder
 SCRIPT_TOPS = ("work", "saved")
 # An empty file that is newer than the job's code, and older than all that the job writes.
 UNPACKED = ".unpacked"
+GIT_FOLDER = "work/.git"  # part of the code, and never a result
 MAX_SHOWN_NAMES = 5
 
 

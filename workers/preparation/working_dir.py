@@ -6,9 +6,10 @@ later attempts reuse it, with everything that the script has written there.
 
 from __future__ import annotations
 
+import contextlib
 import os
 import uuid
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 
 from workers.files.script_files import UNPACKED
@@ -124,6 +125,20 @@ def _clear_outputs(code: LocalFolder, outputs: Iterable[str]) -> None:
 def saved_folder(work: Path) -> Path:
     """Return KEEPSTEP_CHECKPOINT_DIR, where scripts keep the files that they save themselves."""
     return work.parent / "saved"
+
+
+def trust_repository(work: Path, variables: Mapping[str, str]) -> dict[str, str]:
+    """Return the variables that git needs, beside ``variables``, to accept the job's repository.
+
+    The job's user has unpacked it. But storage may show another owner, as NFS does for root.
+    """
+    with contextlib.suppress(OSError):
+        if (work / ".git").stat().st_uid != os.geteuid():
+            # This is how `git -c` passes settings on. It leaves GIT_CONFIG_COUNT to the job.
+            path = os.path.realpath(work).replace("'", r"'\''")
+            settings = f"{variables.get('GIT_CONFIG_PARAMETERS', '')} 'safe.directory={path}'"
+            return {"GIT_CONFIG_PARAMETERS": settings.strip()}
+    return {}
 
 
 def find_missing_files(work: Path, names: Sequence[str]) -> tuple[str, ...]:

@@ -9,7 +9,7 @@ from typing import Any
 
 import yaml
 
-from api.rest.submissions import validate_spec
+from api.rest.submissions import validate_own_fields, validate_spec
 from keepstep.client.submission import job_file
 from keepstep.common.validation.secret_detection import find_secrets
 from orchestrator.jobs.spec.errors import FieldError, InvalidSpecError
@@ -70,7 +70,8 @@ def parse_spec(use_cases: UseCases, text: str, bundle: str, parent: JobSpec | No
     # A null secret would fail validation. So it gets a stand-in, and becomes null again afterward.
     stand_ins = dict.fromkeys(parent.secrets if parent else (), STAND_IN)
     kept_secrets = _fill_nulls(fields, "secrets", stand_ins)
-    spec = validate_spec(use_cases, fields)
+    # A retry keeps the defaults that its parent got from the project.
+    spec = validate_own_fields(use_cases, fields) if parent else validate_spec(use_cases, fields)
     return spec.model_copy(update={"secrets": spec.secrets | dict.fromkeys(kept_secrets)})
 
 

@@ -118,7 +118,8 @@ class ChangeRequest(RequestBody):
     set: dict[str, JsonValue] = Field(
         min_length=1,
         description=(
-            "New values by dotted name: `priority`, `max_cost` (null: no limit), "
+            "New values by dotted name: `priority`, `max_cost` and `timeouts.run_hours` "
+            "(null: no limit), "
             "`preemptible` (only true), `restart.max_user_errors`, "
             "`restart.max_infrastructure`, `restart.window_hours`, "
             "and `secrets.NAME` for a secret that the job has. "
@@ -427,10 +428,10 @@ def change_job(
     ref: JobRefParam,
     asked: ChangeRequest,
 ) -> schemas.Job:
-    """Changes the budgets, priority, secrets or cost limit of a job, or lets it borrow GPUs.
+    """Changes the budgets, priority, secrets or limits of a job, or lets it borrow GPUs.
 
-    A refused request changes nothing. If its old limit has suspended the job, it resumes by itself.
-    Returns 409 if it has ended, and 422 if it has spent the new limit too.
+    A refused request changes nothing. If its old cost limit has suspended the job, it resumes by
+    itself. Returns 409 if it has ended or its time is over, and 422 if it has spent the new limit.
     """
     return _job_response(use_cases, use_cases.jobs.change(ref, asked.set))
 

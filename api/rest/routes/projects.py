@@ -6,7 +6,7 @@ import re
 from typing import Annotated, Any
 
 from fastapi import APIRouter, Body, Path
-from pydantic import Field, StringConstraints, field_validator
+from pydantic import Field, JsonValue, StringConstraints, field_validator
 
 from api.http import threads
 from api.http.body import RequestBody
@@ -17,8 +17,10 @@ from api.rest.serializers.accounts import serialize_project
 from keepstep import schemas
 from keepstep.common.validation.secret_detection import has_url_secret
 from orchestrator.accounts.model.projects import ANY_TYPE
+from orchestrator.jobs.rules.submission.project_defaults import DEFAULTABLE
+from orchestrator.jobs.service.secrets import masking_warnings
 from orchestrator.jobs.spec.sections import NO_PASSWORD, GpuName
-from orchestrator.jobs.spec.value_types import NAME_RULE, Visible, make_spec_error
+from orchestrator.jobs.spec.value_types import NAME_RULE, EnvName, Secret, Visible, make_spec_error
 
 router = APIRouter(tags=["projects"])
 ProjectNameParam = Annotated[
@@ -82,6 +84,25 @@ class ProjectRequest(RequestBody):
         ),
     )
 
+    defaults: dict[str, JsonValue] = Field(
+        default_factory=dict,
+        max_length=1000,
+        description=(
+            "Fields for its new jobs, as up to 1000 dotted names or as part of a job spec: "
+            f"{', '.join(DEFAULTABLE)}. A job's own fields win. Defaults that you leave out stay, "
+            "and null removes one."
+        ),
+        examples=[{"resources.gpu_type": "H100", "env": {"WANDB_PROJECT": "vision"}}],
+    )
+    secrets: dict[EnvName, Secret] = Field(
+        default_factory=dict,
+        max_length=64,
+        description=(
+            "Secrets for its new jobs: at most 64 names, as in a job spec. A job's own `secrets` "
+            "and `env` win. Secrets that you leave out stay, and null removes one."
+        ),
+    )
+
     @field_validator(
         "quota",
         mode="before",
@@ -110,11 +131,9 @@ class ProjectRequest(RequestBody):
     @property
     def changes(self) -> dict[str, Any]:
         """The fields that the request has set, by name."""
-        return {
-            name: tuple(value) if name == "paths" else value
-            for name, value in self
-            if name in self.model_fields_set
-        }
+        secrets = {name: value and value.get_secret_value() for name, value in self.secrets.items()}
+        values = dict(self) | {"paths": tuple(self.paths), "secrets": secrets}
+        return {name: value for name, value in values.items() if name in self.model_fields_set}
 
 
 @router.get("/projects", summary="List projects")
@@ -143,15 +162,15 @@ def set_project(
 ) -> schemas.Project:
     """A lower quota or limit stops no job by itself.
 
-    GPUs beyond the quota count as borrowed from then on.
+    GPUs beyond the quota count as borrowed from then on. New defaults reach only new jobs. A
+    new value of a secret also reaches retries, and jobs when they next get nodes.
     """
-    if asked.max_cost is not None:
+    if asked.max_cost is not None or asked.defaults.get("max_cost") is not None:
         use_cases.costs.require_prices()
-    return serialize_project(
-        use_cases.projects.set(name, asked.changes),
-        use_cases.principal,
-        use_cases.projects.describe_overbooking(),
-    )
+    view = use_cases.projects.set(name, asked.changes)
+    secrets = {key: value for key, value in asked.changes.get("secrets", {}).items() if value}
+    warnings = (use_cases.projects.describe_overbooking(), *masking_warnings(secrets))
+    return serialize_project(view, use_cases.principal, ". ".join(filter(None, warnings)))
 
 
 @router.delete(

@@ -25,7 +25,7 @@ def serialize_token(token: TokenRecord) -> schemas.Token:
 
 
 def serialize_project(view: ProjectView, principal: Principal, warning: str) -> schemas.Project:
-    """Return a project for the REST API. Only its viewers see its paths and its cost limit."""
+    """Return a project for the REST API. Only its viewers see what its jobs get and cost."""
     project = view.project
     may_view = principal.may(Permission.VIEW, project.name)
     return schemas.Project(
@@ -37,6 +37,8 @@ def serialize_project(view: ProjectView, principal: Principal, warning: str) -> 
         uid=project.uid,
         paths=list(project.paths) if may_view else [],
         max_cost=project.cost_limit.amount if project.cost_limit and may_view else None,
+        defaults=project.defaults if may_view else {},
+        secrets=sorted(project.sealed_secrets) if may_view else [],
         used=dict(view.used),
         borrowed=view.borrowed,
         running=view.running,

@@ -42,6 +42,7 @@ def list_job_facts(
         *_describe_recovery(job, incidents),
         *_describe_related_jobs(job),
         ("command", f"`{shlex.join(spec['command'])}`"),
+        ("commit", _describe_commit(job)),
         ("framework", ", ".join(filter(None, (spec["framework"], spec["strategy"])))),
         ("defaults", format_settings(job.get("chosen", {}))),
         ("note", job.get("caveat")),
@@ -49,6 +50,7 @@ def list_job_facts(
         ("priority", _describe_priority(job)),
         ("labels", job["labels"]),
         ("secrets", ", ".join(spec["secrets"])),
+        ("project secrets", ", ".join(job.get("project_secrets", ()))),
         ("folder", job["folder"]),
         ("next step", job.get("next_step")),
     ]
@@ -105,6 +107,14 @@ def _describe_times(job: Job) -> FactRows:
 def _describe_reason(job: Job) -> str:
     reason, message = job["reason"], job["message"]
     return reason if message in ("", reason.lower()) else f"{reason}: {message}"
+
+
+def _describe_commit(job: Job) -> str:
+    git = job.get("git")
+    if not git:
+        return ""
+    branch = f" on {git['branch']}" if git["branch"] else ""
+    return git["commit"] + branch + (", with uncommitted changes" if git["changed"] else "")
 
 
 def _describe_nodes(job: Job, ranks: Sequence[Rank]) -> str:

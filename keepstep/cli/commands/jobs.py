@@ -617,8 +617,8 @@ def set_job(
         typer.Argument(
             metavar="[FIELD=VALUE]...",
             help=(
-                "priority, restart.max_user_errors, restart.max_infrastructure, "
-                "restart.window_hours or secrets.NAME. "
+                "priority, timeouts.run_hours, restart.max_user_errors, "
+                "restart.max_infrastructure, restart.window_hours or secrets.NAME. "
                 "A secret without a value comes from your environment."
             ),
         ),
@@ -640,7 +640,7 @@ def set_job(
     as_json: AsJson = False,
     state_dir: StateDir = None,
 ) -> None:
-    """Change a job's budgets, priority, secrets or cost limit, or let it borrow GPUs.
+    """Change a job's budgets, priority, secrets or limits, or let it borrow GPUs.
 
     If the old cost limit has suspended it, it resumes.
     """

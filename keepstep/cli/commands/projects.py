@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from keepstep.cli.commands.job_details import format_settings
 from keepstep.cli.commands.options import AsJson, ReasonOption, StateDir, connect, parse_max_cost
 from keepstep.cli.output import show
 from keepstep.client.errors import BadInput
@@ -63,11 +64,30 @@ def set_project(
             help="The most that its jobs may cost in a month, or none. Then they are suspended.",
         ),
     ] = None,
+    default: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="FIELD=VALUE",
+            help="A field for its new jobs, such as priority=70. null removes it. Repeat for more.",
+        ),
+    ] = None,
+    secret: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="NAME",
+            help=(
+                "A secret for its jobs, with the value from your environment. "
+                "NAME=null removes it. Repeat for more."
+            ),
+        ),
+    ] = None,
     reason: ReasonOption = "",
     as_json: AsJson = False,
     state_dir: StateDir = None,
 ) -> None:
     """Create a project, or change it. What you leave out stays as it is. Only for admins."""
+    from keepstep.cli.spec_overrides import parse_changes
+
     changes: dict[str, Any] = {} if weight is None else {"weight": weight}
     if quota:
         changes["quota"] = _parse_quota(quota)
@@ -79,6 +99,11 @@ def set_project(
         changes["unix_user"] = None if unix_user == NONE else unix_user
     if max_cost is not None:
         changes["max_cost"] = parse_max_cost(max_cost)
+    if default:
+        changes["defaults"] = parse_changes(default)
+    if secret:
+        values = parse_changes(f"secrets.{one}" for one in secret)
+        changes["secrets"] = {key.removeprefix("secrets."): value for key, value in values.items()}
     changed = connect(state_dir, reason).set_project(name, **changes)
     if as_json:
         show.print_json(changed)
@@ -162,6 +187,11 @@ def _print_projects(projects: Sequence[Project]) -> None:
         "PATHS",
     ]
     show.print_table(columns, rows, cut=["PATHS"])
+    for item in projects:
+        if item.get("defaults"):
+            show.print_line(f"{item['name']} has defaults: {format_settings(item['defaults'])}")
+        if item.get("secrets"):
+            show.print_line(f"{item['name']} has secrets: {', '.join(item['secrets'])}")
     warning = projects[0]["warning"]  # it is about the whole cluster, so all projects have it
     if warning:
         show.print_remark(f"warning: {warning}")

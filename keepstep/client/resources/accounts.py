@@ -74,8 +74,10 @@ class AccountClient(BaseClient):
         return [*self._server.iter_items("/projects", limit=PAGE)]
 
     def set_project(self, name: str, **changes: Any) -> Project:
-        """Create a project, or change its ``quota``, ``limit``, ``weight``, ``paths`` or
-        ``unix_user``.
+        """Create a project, or change its ``quota``, ``limit``, ``weight``, ``paths``,
+        ``unix_user``, ``max_cost``, ``defaults`` or ``secrets``.
+
+        The last two change only the entries that they name, and None removes one.
         """
         return cast(
             "Project", self._server.post(resource_path("projects", name), changes, idempotent=True)

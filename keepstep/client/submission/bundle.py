@@ -2,8 +2,8 @@
 
 A survey is the list of the files and empty folders to pack.
 
-Invariants: the same files give the same zip, byte for byte; nothing is sent before all was packed
-and found within the limits.
+Invariants: the same files at the same commit give the same zip, byte for byte; nothing is sent
+before all was packed and found within the limits.
 """
 
 from __future__ import annotations
@@ -42,6 +42,8 @@ def pack_survey(survey: FolderSurvey) -> PackedBundle:
                 _add_file(archive, file)
             for name in survey.folders:
                 archive.writestr(describe_entry(name), b"")
+            for name, content in sorted(survey.git_files.items()):
+                archive.writestr(describe_entry(name, 0o755 if name.endswith("/") else 0), content)
         size = target.tell()
         if size > MAX_PACKED:
             raise BadInput(
@@ -63,7 +65,7 @@ def pack_survey(survey: FolderSurvey) -> PackedBundle:
 def check_bundle_limits(survey: FolderSurvey) -> FolderSurvey:
     """Return ``survey`` if it can be packed as a bundle. Otherwise raise BadInput."""
     files = survey.files
-    if len(files) + len(survey.folders) > MAX_ENTRIES:
+    if len(files) + len(survey.folders) + len(survey.git_files) > MAX_ENTRIES:
         raise BadInput(
             f"has {len(files)} files; the limit is {MAX_ENTRIES}. {_describe_largest(files)}",
             field="working_dir",

@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from keepstep.client.errors import BadInput
+from keepstep.client.submission.git_commit import build_git_files
 from keepstep.client.submission.ignore_rules import IgnoreRules
 from keepstep.common.validation.limits import MAX_NAME
 
@@ -44,12 +45,14 @@ class FolderSurvey:
     """What a folder's bundle includes and leaves out.
 
     ``files`` is sorted by name. ``folders`` has the empty folders to create. ``left_out`` has the
-    names that each ignore rule leaves out, by the rule's description.
+    names that each ignore rule leaves out, by the rule's description. ``git_files``: see
+    ``build_git_files``.
     """
 
     files: tuple[IncludedFile, ...]
     folders: tuple[str, ...]
     left_out: dict[str, list[str]]
+    git_files: dict[str, bytes]
 
     @property
     def size(self) -> int:
@@ -77,7 +80,7 @@ class _PendingFolder:
 def survey_folder(root: Path) -> FolderSurvey:
     """List what a folder's bundle includes and leaves out.
 
-    It reads only the files with ignore rules. Raises BadInput.
+    It reads only the files with ignore rules, and asks git for the commit. Raises BadInput.
     """
     if not root.is_dir():
         raise BadInput(f"{root} is not a folder", field="working_dir")
@@ -109,6 +112,7 @@ def survey_folder(root: Path) -> FolderSurvey:
         files=tuple(sorted(files, key=lambda file: file.name)),
         folders=tuple(sorted(folders - implied_folders)),
         left_out=left_out,
+        git_files=build_git_files(root.resolve(), (file.name for file in files)),
     )
 
 

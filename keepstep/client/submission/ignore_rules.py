@@ -25,6 +25,8 @@ from keepstep.client.errors import BadInput
 IGNORED_BY_GIT = "ignored by git"
 # Git sets these for its hooks. They would make it answer for another folder.
 REPOSITORY_VARIABLES = ("GIT_DIR", "GIT_WORK_TREE", "GIT_INDEX_FILE", "GIT_COMMON_DIR")
+# Git must neither write the index nor fetch, because both run programs that a repository names.
+GIT_VARIABLES = {"LC_ALL": "C", "GIT_OPTIONAL_LOCKS": "0", "GIT_ALLOW_PROTOCOL": ""}
 GIT_FATAL_CODE = 128
 
 
@@ -91,7 +93,7 @@ class IgnoreRules:
         path = self._root / name
         folder = path.parent.resolve()
         chosen = self._git_paths(folder)
-        if chosen is not None and _comparable(folder / path.name) in chosen:
+        if chosen is not None and comparable_path(folder / path.name) in chosen:
             return None
         rule = self._match(".gitignore", name)
         if rule and not rule.pattern.startswith("!"):
@@ -163,8 +165,22 @@ def _is_repository(folder: Path) -> bool:
     return os.path.exists(folder / ".git")
 
 
-def _comparable(path: Path) -> str:
+def comparable_path(path: Path | str) -> str:
+    """Return the one spelling in which we compare paths."""
     return normalize("NFC", str(path))  # on macOS, git and the disk spell accents differently
+
+
+def run_git(folder: Path, *words: str) -> subprocess.CompletedProcess[bytes] | None:
+    """Run a git command that only reads. Return None without git or a repository."""
+    if not any(map(_is_repository, (folder, *folder.parents))):
+        return None
+    # A repository's settings can name any program as its fsmonitor.
+    command = ["git", "-c", "core.fsmonitor=", *words]
+    env = {key: value for key, value in os.environ.items() if key not in REPOSITORY_VARIABLES}
+    try:
+        return subprocess.run(command, cwd=folder, env=env | GIT_VARIABLES, capture_output=True)
+    except OSError:
+        return None
 
 
 def _list_git_paths(folder: Path, also_ignored: Collection[str] = ()) -> set[str] | None:
@@ -172,16 +188,9 @@ def _list_git_paths(folder: Path, also_ignored: Collection[str] = ()) -> set[str
 
     A submodule or a nested repository is one path. Return None without git or a repository.
     """
-    if not any(map(_is_repository, (folder, *folder.parents))):
-        return None
-    # A repository's settings can name any program as its fsmonitor.
-    command = ["git", "-c", "core.fsmonitor=", "ls-files", "-z"]
-    command += ["--cached", "--others", "--exclude-standard"]
-    command += [f"--exclude={pattern}" for pattern in also_ignored]
-    env = {key: value for key, value in os.environ.items() if key not in REPOSITORY_VARIABLES}
-    try:
-        git = subprocess.run(command, cwd=folder, env=env | {"LC_ALL": "C"}, capture_output=True)
-    except OSError:
+    excludes = [f"--exclude={pattern}" for pattern in also_ignored]
+    git = run_git(folder, "ls-files", "-z", "--cached", "--others", "--exclude-standard", *excludes)
+    if git is None:
         return None
     problem = " ".join(git.stderr.decode(errors="replace").split())
     # Going on could upload secrets that only git knows to be ignored.
@@ -192,4 +201,6 @@ def _list_git_paths(folder: Path, also_ignored: Collection[str] = ()) -> set[str
     if git.returncode != 0:
         return None
     files = {Path(name) for name in os.fsdecode(git.stdout).split("\0") if name}
-    return {_comparable(folder / path) for path in files.union(*(file.parents for file in files))}
+    return {
+        comparable_path(folder / path) for path in files.union(*(file.parents for file in files))
+    }

@@ -30,7 +30,7 @@ def change_fields(spec: Mapping[str, Any], changes: Mapping[str, Any]) -> dict[s
     """
     changed_spec = dict(spec)
     changed_paths = set()
-    for path, value in _list_changes(changes):
+    for path, value in list_changes(changes):
         if path in changed_paths:
             raise ChangeError(path, "is changed twice; give one value")
         changed_paths.add(path)
@@ -38,7 +38,8 @@ def change_fields(spec: Mapping[str, Any], changes: Mapping[str, Any]) -> dict[s
     return changed_spec
 
 
-def _list_changes(changes: Mapping[str, Any]) -> Iterator[tuple[FieldPath, Any]]:
+def list_changes(changes: Mapping[str, Any]) -> Iterator[tuple[FieldPath, Any]]:
+    """Yield the path and the value of each change. A section yields one for each entry."""
     for name, value in changes.items():
         # The last part may contain dots, as the names of labels do.
         is_user_named = name.partition(".")[0] in USER_NAMED_SECTIONS

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
+from typing import Any
 
 from orchestrator.costs.model.cost_limits import CostLimit
 from orchestrator.nodes.model.labels import matches_gpu_type
@@ -21,6 +22,9 @@ class Project:
     ``weight``: its share of idle GPUs among the borrowers. ``paths``: the only folders and buckets
     that its jobs may name; empty: all that are no other project's. ``unix_user``: the account that
     its jobs run as; None: they use ``uid``.
+
+    ``defaults``: fields for its new jobs, by dotted name. ``sealed_secrets``: each encrypted by
+    itself, so that one can change without the key of the others.
     """
 
     name: str
@@ -31,6 +35,8 @@ class Project:
     unix_user: str | None = None
     cost_limit: CostLimit | None = None  # per month
     uid: int | None = None  # None until someone other than an admin may run code in it
+    defaults: dict[str, Any] = field(default_factory=dict)
+    sealed_secrets: dict[str, str] = field(default_factory=dict)
 
     def quota_name(self, gpu_type: str) -> str:
         """Return the key of ``quota`` that GPUs of this type count against.

@@ -15,11 +15,16 @@ from orchestrator.accounts.principal import ScopedService
 from orchestrator.accounts.rules.isolation import isolation_gaps
 from orchestrator.accounts.service.project_users import ProjectUsers
 from orchestrator.costs.model.cost_limits import CostLimit
-from orchestrator.errors import NotFoundError, RefusedError
+from orchestrator.database.vault import FernetVault
+from orchestrator.errors import Locked, NotFoundError, RefusedError, Unavailable
 from orchestrator.jobs.model.states import JobState
 from orchestrator.jobs.rules.lifecycle.group_spec import StorageLayout
+from orchestrator.jobs.rules.submission.project_defaults import change_defaults, check_defaults
 from orchestrator.jobs.store.sql_store import SqlStore
 from orchestrator.storage.access import allow_traversal, inspect_isolation
+
+# Together with a job's own secrets, they must fit into the message that starts a rank.
+MAX_SEALED_BYTES = 32 * 1024
 
 
 @dataclass(frozen=True)
@@ -72,7 +77,9 @@ class ProjectService(ScopedService):
         wake: threading.Event,
         layout: StorageLayout,
         unix_users: ProjectUsers,
+        vault: FernetVault,
     ) -> None:
+        self._vault = vault
         self._store = store
         self._wake = wake
         self._unix_users = unix_users
@@ -129,19 +136,29 @@ class ProjectService(ScopedService):
     def set(self, name: str, changes: Mapping[str, Any]) -> ProjectView:
         """Create a project or change some of its fields.
 
-        Raises RefusedError ``limit_below_quota``, ``cannot_isolate``.
+        ``defaults`` and ``secrets`` change only the entries that they name, and None removes one.
+        Raises InvalidSpecError, RefusedError ``limit_below_quota``, ``cannot_isolate``,
+        ``secrets_too_large``.
         """
-        self.principal.audit(
-            project=name,
-            detail=", ".join(f"{field} = {json.dumps(value)}" for field, value in changes.items()),
-        )
+        self.principal.audit(project=name)
+        old = self._store.projects.all().get(name) or Project(name)
         changes = dict(changes)
+        secrets = changes.pop("secrets", {})
+        details = [f"{field} = {json.dumps(value)}" for field, value in changes.items()]
+        details += [f"secrets.{key} {'set' if secrets[key] else 'removed'}" for key in secrets]
+        if secrets:
+            changes["sealed_secrets"] = self._change_secrets(old, secrets)
+        if "defaults" in changes:
+            changes["defaults"] = change_defaults(old.defaults, changes["defaults"])
         # Users give only an amount. The project stores a ``CostLimit``, which also remembers
         # whether KeepStep has warned about it and whether it was reached.
         if "max_cost" in changes:
             amount = changes.pop("max_cost")
             changes["cost_limit"] = CostLimit(amount) if amount else None
-        project = replace(self._store.projects.all().get(name) or Project(name), **changes)
+        project = replace(old, **changes)
+        check_defaults(project.defaults, project.sealed_secrets)
+        # Only now, because a refused default may be a secret.
+        self.principal.audit(detail=", ".join(details))
         if project.limit is not None and project.limit < sum(project.quota.values()):
             text = (
                 f"{project.limit} is below the quota of {project.quota_in_words()}; "
@@ -156,6 +173,19 @@ class ProjectService(ScopedService):
         # Start the next reconciler pass now, so that it schedules with the new settings.
         self._wake.set()
         return self.one(name)
+
+    def _change_secrets(self, old: Project, values: Mapping[str, str | None]) -> dict[str, str]:
+        """Return the project's encrypted secrets with new ``values``. None removes one."""
+        sealed = {name: text for name, text in old.sealed_secrets.items() if name not in values}
+        try:
+            sealed |= {name: self._vault.seal({name: new}) for name, new in values.items() if new}
+        except Locked as error:
+            raise Unavailable(f"secrets cannot be encrypted: {error}") from error
+        size = sum(map(len, sealed.values()))
+        if size > MAX_SEALED_BYTES:
+            text = f"need {size} bytes once encrypted; the limit is {MAX_SEALED_BYTES}. Remove some"
+            raise RefusedError("secrets_too_large", text, "secrets")
+        return sealed
 
     def _prepare_unix_user(self, project: Project) -> None:
         """Let the project's Unix user reach the storage. Raises RefusedError ``cannot_isolate``."""

@@ -119,14 +119,14 @@ class ActionExecutor:
         # The lease may have ended while the action waited for a thread.
         fence = self._require_fence()
         match action:
-            case CreateGroup(spec, secret_names):
+            case CreateGroup(spec, own_names, project_names):
                 self._groups.create(
                     self._with_user(spec),
-                    self._secrets.decrypt_for_job(spec.job_id, secret_names),
+                    self._secrets.decrypt_for_group(spec.job_id, own_names, project_names),
                     fence,
                 )
-            case AssignGroup(spec, assignment, secret_names):
-                secrets = self._secrets.decrypt_for_job(spec.job_id, secret_names)
+            case AssignGroup(spec, assignment, own_names, project_names):
+                secrets = self._secrets.decrypt_for_group(spec.job_id, own_names, project_names)
                 self._groups.assign(spec, assignment, secrets, fence)
             case RemoveGroup(job_id, attempt):
                 if not self._groups.remove(job_id, attempt, fence):

@@ -17,22 +17,27 @@ from workers.contract.messages import CheckpointCheck, CheckpointRecord, Inciden
 
 @dataclass(frozen=True)
 class CreateGroup:
-    """Create the group. ``secrets``: names of the secrets that it requires."""
+    """Create the group.
+
+    ``secrets``: names of the secrets that it requires. ``project_secrets``: see ``Job``.
+    """
 
     spec: GroupSpec
     secrets: tuple[str, ...] = ()
+    project_secrets: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True)
 class AssignGroup:
     """Reserve the assignment's new nodes, and pass it to the coordinator.
 
-    ``secrets``: names of the secrets whose newest values go with it.
+    ``secrets``, ``project_secrets``: names of the secrets whose newest values go with it.
     """
 
     spec: GroupSpec
     assignment: Assignment
     secrets: tuple[str, ...] = ()
+    project_secrets: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True)

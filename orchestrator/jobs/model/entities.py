@@ -7,6 +7,9 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
+from typing import Annotated
+
+from pydantic import Field
 
 from keepstep.protocol.reasons import CONTROL, Reason
 from orchestrator.accounts.model.projects import DEFAULT_PROJECT
@@ -43,6 +46,15 @@ class AwaitedJob:
 
     name: str
     state: JobState
+
+
+@dataclass(frozen=True)
+class CodeCommit:
+    """The git commit of a job's code. A client reports it, so its texts have limits."""
+
+    commit: Annotated[str, Field(pattern=r"^([0-9a-f]{40}|[0-9a-f]{64})$")]
+    branch: Annotated[str, Field(pattern=r"^[^\p{Cc}\p{Cf}\s]+$", max_length=1000)] | None
+    changed: bool
 
 
 @dataclass(frozen=True)
@@ -133,6 +145,8 @@ class Job:
     cost_limit: CostLimit | None = None
     message_source: str = CONTROL  # as for an event
     protection: ProtectionState = field(default_factory=ProtectionState)
+    git: CodeCommit | None = None
+    project_secrets: tuple[str, ...] = ()  # names only: each attempt gets the newest values
 
     def pass_on_seed(self, spec: JobSpec, origin: Origin | None) -> str | None:
         """Return ``first_job_id`` for a retry of this job. One that starts over gets new seeds."""

@@ -56,6 +56,7 @@ STOP_RULES: dict[StopCause, StopRule] = {
         JobState.FAILED,
         Reason.RUN_TIMEOUT,
         "ran longer than timeouts.run_hours = {job.spec.timeouts.run_hours:g}",
+        "to give it more time, run `keepstep retry {job.id} --set timeouts.run_hours=HOURS`",
     ),
     StopCause.NEEDS_ACTION: StopRule(
         Reason.NEEDS_ACTION,

@@ -54,15 +54,21 @@ def admit_job(
     return spec.model_copy(update={"project": project.name})
 
 
+def name_project(wanted: str | None, principal: Principal) -> str:
+    """Return the ``wanted`` project, else the user's only one, else the default project."""
+    own_projects = principal.projects - {ALL_PROJECTS}
+    return wanted or (min(own_projects) if len(own_projects) == 1 else DEFAULT_PROJECT)
+
+
 def _choose_project(
     wanted: str | None, projects: Mapping[str, Project], principal: Principal
 ) -> Project:
-    """Return the ``wanted`` project, else the user's only one, else the default project.
+    """Return the project of a new job.
 
     Raises InvalidSpecError, or ForbiddenError if the user may not run jobs in it.
     """
     own_projects = sorted(principal.projects - {ALL_PROJECTS})
-    name = wanted or (own_projects[0] if len(own_projects) == 1 else DEFAULT_PROJECT)
+    name = name_project(wanted, principal)
     # A user who is in several projects, but not in the default one, must name a project.
     if wanted is None and not principal.may(Permission.RUN, name):
         raise InvalidSpecError(

@@ -38,7 +38,11 @@ class InputChecks:
         self._calls = BoundedExecutor(16)
 
     def resolve_inputs(
-        self, spec: JobSpec, queries: JobQueries, ownership: OwnershipService
+        self,
+        spec: JobSpec,
+        queries: JobQueries,
+        ownership: OwnershipService,
+        project_secrets: tuple[str, ...],
     ) -> JobSpec:
         """Return the spec with the id and storage of each job whose output it names.
 
@@ -52,7 +56,7 @@ class InputChecks:
                     inputs[name] = self._resolve_output(source, spec, queries)
                 else:
                     self._check_upload(source, ownership)
-                    self._check_path_or_url(source, spec)
+                    self._check_path_or_url(source, (*spec.env, *spec.secrets, *project_secrets))
             except (_UnusableInputError, NotFoundError) as error:
                 problems.append(FieldError(f"inputs.{name}", str(error)))
         if problems:
@@ -86,7 +90,7 @@ class InputChecks:
                 f"{url} is not an upload of you or your projects; correct the path"
             )
 
-    def _check_path_or_url(self, url: str, spec: JobSpec) -> None:
+    def _check_path_or_url(self, url: str, variable_names: tuple[str, ...]) -> None:
         """Refuse an input that is a malformed URL, or that is certainly missing.
 
         The nodes may have disks, routes and credentials that the server lacks.
@@ -94,7 +98,7 @@ class InputChecks:
         path = local_path(url)
         if path is None and (problem := find_url_problem(url)) is not None:
             raise _UnusableInputError(problem)
-        if path is None and any(name.startswith("AWS_") for name in (*spec.env, *spec.secrets)):
+        if path is None and any(name.startswith("AWS_") for name in variable_names):
             return  # the job brings its own settings for S3, so it may see other objects
         try:
             missing = self._calls.wait(

@@ -102,13 +102,13 @@ class ClusterObserver:
         orphaned_groups = frozenset[AttemptKey]()
         if nodes is not None:
             orphaned_groups = self._find_orphaned_groups({job.id: job for job in jobs}, attempts)
-        # A waiting job must not start if this server cannot decrypt its secrets.
-        locked = self._secrets.find_locked_jobs(
-            [job for job in jobs if job.state is JobState.PENDING]
-        )
         config = self._scheduler_config
         if jobs:  # an idle server need not read the projects
             config = replace(config, projects=self._store.projects.all())
+        # A waiting job must not start if this server cannot decrypt its secrets.
+        locked = self._secrets.find_locked_jobs(
+            [job for job in jobs if job.state is JobState.PENDING], config.projects
+        )
         return ClusterView(
             tuple(jobs),
             attempts,

@@ -6,9 +6,10 @@ job's secrets.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 
 from keepstep.common.validation.secret_masking import MIN_BYTES
+from orchestrator.accounts.model.projects import Project
 from orchestrator.database.vault import FernetVault
 from orchestrator.errors import Locked, Unavailable
 from orchestrator.jobs.model.entities import Job
@@ -41,9 +42,8 @@ class JobSecrets:
     def __init__(self, store: SqlStore, vault: FernetVault) -> None:
         self._store = store
         self._vault = vault
-        # (waiting job, revision): why its secrets cannot be decrypted. A server's keys never
-        # change.
-        self._problems: dict[tuple[str, int], str | None] = {}
+        # Why the secrets of a waiting job cannot be decrypted, by ``_identify_secrets``.
+        self._problems: dict[tuple[object, ...], str | None] = {}
 
     def seal(self, values: Mapping[str, str]) -> str | None:
         """Encrypt secrets.
@@ -70,6 +70,25 @@ class JobSecrets:
             raise Locked(f"the database does not have {', '.join(missing)}")
         return Secrets(values)
 
+    def decrypt_for_group(
+        self, job_id: str, own_names: Iterable[str], project_names: Collection[str]
+    ) -> Secrets:
+        """Return the job's own secrets, and those of ``project_names`` that its project still has.
+
+        Raises Locked.
+        """
+        values = dict(self.decrypt_for_job(job_id, own_names).values)
+        project = self._store.projects.of_job(job_id) if project_names else None
+        if project is None:
+            return Secrets(values)
+        for name in sorted(project.sealed_secrets.keys() & project_names):
+            try:
+                values |= self._vault.open(project.sealed_secrets[name])
+            except Locked as error:
+                remedy = f"keepstep project set {project.name} --secret {name}"
+                raise Locked(f"{error}. An admin can replace {name} with `{remedy}`") from error
+        return Secrets(values)
+
     def merge(self, parent: Job, names: Iterable[str], new: Mapping[str, str]) -> str | None:
         """Return the encrypted secrets of a changed or retried job, or None if it has none.
 
@@ -93,24 +112,37 @@ class JobSecrets:
         # Encrypting the same values twice gives different texts.
         return self._vault.open(stored) == self._vault.open(sealed)
 
-    def find_locked_jobs(self, jobs: Iterable[Job]) -> dict[str, str]:
+    def find_locked_jobs(
+        self, jobs: Iterable[Job], projects: Mapping[str, Project]
+    ) -> dict[str, str]:
         """Return the jobs whose secrets cannot be decrypted, each with the reason.
 
-        The server's keys never change, so we try each job only once for each ``revision``, which
-        counts the changes of its spec and secrets.
+        The server's keys never change, so we try each job again only if its secrets have changed.
         """
         cached = self._problems  # another thread may replace it
-        waiting = {(job.id, job.scheduling.revision): job for job in jobs if job.spec.secrets}
+        waiting = {
+            _identify_secrets(job, projects): job
+            for job in jobs
+            if job.spec.secrets or job.project_secrets
+        }
         problems = {
             key: cached[key] if key in cached else self._explain_lock(job)
             for key, job in waiting.items()
         }
         self._problems = problems
-        return {job_id: problem for (job_id, _), problem in problems.items() if problem is not None}
+        return {
+            waiting[key].id: problem for key, problem in problems.items() if problem is not None
+        }
 
     def _explain_lock(self, job: Job) -> str | None:
         try:
-            self.decrypt_for_job(job.id, job.spec.secrets)
+            self.decrypt_for_group(job.id, job.spec.secrets, job.project_secrets)
         except Locked as error:
             return f"its secrets cannot be decrypted: {error}; {REMEDY}"
         return None
+
+
+def _identify_secrets(job: Job, projects: Mapping[str, Project]) -> tuple[object, ...]:
+    """Return a value that changes with the secrets of a job or its project."""
+    project = projects.get(job.project) or Project(job.project)
+    return job.id, job.scheduling.revision, *project.sealed_secrets.values()

@@ -45,10 +45,16 @@ from orchestrator.jobs.rules.lifecycle.allowed_requests import (
     VerbEffect,
     find_verb_effect,
 )
-from orchestrator.jobs.rules.lifecycle.stopping import describe_stop, find_cost_stop, job_grace_s
+from orchestrator.jobs.rules.lifecycle.stopping import (
+    describe_stop,
+    find_cost_stop,
+    job_grace_s,
+    measure_run_s,
+)
 from orchestrator.jobs.service.secrets import JobSecrets, masking_warnings
 from orchestrator.jobs.spec.changes import LIVE_FIELDS, with_live_changes
 from orchestrator.jobs.spec.job_spec import JOB_ID
+from orchestrator.jobs.spec.sections import HOUR
 from orchestrator.jobs.store.queries import JobQueries
 from orchestrator.jobs.store.sql_store import SqlStore
 from workers.contract.messages import Incident
@@ -216,7 +222,7 @@ class JobService(ScopedService):
 
         A job that pauses then tries at once, and one that its old ``max_cost`` has stopped resumes.
         Raises like ``suspend``, InvalidSpecError, ForbiddenError, RefusedError ``secrets_locked``,
-        ``limit_already_spent``.
+        ``limit_already_spent``, ``job_is_final``.
         """
         target = self.find_unambiguous(ref)
         _, new_secrets = with_live_changes(target.spec, changes)
@@ -241,6 +247,8 @@ class JobService(ScopedService):
             spec, _ = with_live_changes(job.spec, fields)
             if "max_cost" in fields:
                 job = replace(job, cost_limit=self._build_cost_limit(job, spec.max_cost))
+            if "timeouts.run_hours" in fields:
+                self._check_time_limit(job, spec.timeouts.run_s)
             return replace(job, spec=spec, scheduling=scheduling), text
 
         try:
@@ -253,6 +261,16 @@ class JobService(ScopedService):
                 f"the other secrets of job {target.id} cannot be decrypted: {error}; "
                 "set all of them",
             ) from error
+
+    def _check_time_limit(self, job: Job, run_s: float | None) -> None:
+        """Refuse a new time limit that comes too late, or that would end the job at once."""
+        if job.stop is not None and job.stop.cause is StopCause.RUN_TIMEOUT:
+            text = f"job {job.id} is already ending, because it {describe_stop(job, job.stop)}"
+            raise RefusedError("job_is_final", text)
+        used_s = measure_run_s(job, self._clock.now())
+        if run_s is not None and run_s <= used_s:
+            text = f"is the total, and job {job.id} has used {used_s / HOUR:g} hours; give more"
+            raise RefusedError("limit_already_spent", text, "timeouts.run_hours")
 
     def _build_cost_limit(self, job: Job, amount: float | None) -> CostLimit | None:
         if amount is None:

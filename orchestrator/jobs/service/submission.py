@@ -92,7 +92,8 @@ class SubmissionService(ScopedService):
         self._validator.check_bundle(spec)
         # The stored spec keeps only the names of its secrets.
         spec, secret_values = split_secret_values(spec)
-        job = new_job(self._new_id(), spec, now, origin=origin, chosen=chosen)
+        git = self._validator.read_commit(spec)
+        job = new_job(self._new_id(), spec, now, origin=origin, chosen=chosen, git=git)
         event = JobEvent(job.id, now, str(Reason.QUEUED), self._describe_submission(job))
         sealed = self._secrets.seal(secret_values)
         return self._save_new_job(job, event, idempotency_key, body_hash, sealed, secret_values)
@@ -174,11 +175,13 @@ class SubmissionService(ScopedService):
         origin = self._validator.origins.find_retry_origin(parent, step)
         now = self._clock.now()
         # The parent keeps its own code from being deleted, so check only new code.
+        git = parent.git
         if spec.bundle != parent.spec.bundle:
             self._validator.check_bundle(spec)
+            git = self._validator.read_commit(spec)
 
         job = new_job(self._new_id(), spec, now, parent=parent.id, origin=origin, chosen=chosen)
-        job = replace(job, first_job_id=parent.pass_on_seed(spec, origin))
+        job = replace(job, first_job_id=parent.pass_on_seed(spec, origin), git=git)
         if spec.max_cost == parent.spec.max_cost:
             # The retry asks for no new limit. Take the current one, which someone may have changed.
             job = replace(job, cost_limit=parent.cost_limit and CostLimit(parent.cost_limit.amount))
@@ -228,6 +231,7 @@ class SubmissionService(ScopedService):
         # not deleted.
         path_references = self._validator.resolve_paths(job)
         job = replace(job, project=job.spec.project or DEFAULT_PROJECT, user=self.principal.user)
+        job = replace(job, project_secrets=self._validator.list_project_secrets(job.spec))
         key = self._scope_key(key)
         # The project's other users may now use the job's code too.
         self._ownership.add_project_as_owner(job.spec, job.project)

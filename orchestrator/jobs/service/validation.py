@@ -4,18 +4,20 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from orchestrator.accounts.model.projects import DEFAULT_PROJECT
+from orchestrator.accounts.model.permissions import Permission
+from orchestrator.accounts.model.projects import DEFAULT_PROJECT, Project
 from orchestrator.accounts.principal import ScopedService
 from orchestrator.accounts.service.ownership import OwnershipService
 from orchestrator.clock import WallClock
 from orchestrator.costs.service.costs import CostService
 from orchestrator.errors import RefusedError
-from orchestrator.jobs.model.entities import Job
+from orchestrator.jobs.model.entities import CodeCommit, Job
 from orchestrator.jobs.model.references import DataReference, explain_unknown_job, list_paths
 from orchestrator.jobs.rules.lifecycle.group_spec import StorageLayout, bundle_url
 from orchestrator.jobs.rules.submission.missing_script import explain_missing, find_script
+from orchestrator.jobs.rules.submission.project_defaults import list_project_secrets
 from orchestrator.jobs.rules.submission.spec_defaults import apply_defaults
-from orchestrator.jobs.service.admission import admit_job
+from orchestrator.jobs.service.admission import admit_job, name_project
 from orchestrator.jobs.service.checkpoint_inventory import InventoryUpdater
 from orchestrator.jobs.service.inputs import InputChecks
 from orchestrator.jobs.service.known_nodes import KnownNodes
@@ -71,6 +73,23 @@ class SpecValidator(ScopedService):
         """Finds the checkpoints that the principal's jobs may start from."""
         return OriginResolver(self._queries, self._inventory)
 
+    def find_project(self, wanted: object) -> Project:
+        """Return the project of a job whose field ``project``, not yet validated, is ``wanted``.
+
+        If ``admit`` will refuse that, return one that has only a name, so no error reveals more.
+        """
+        name = name_project(wanted if isinstance(wanted, str) else None, self.principal)
+        projects = self._store.projects.all() if self.principal.may(Permission.RUN, name) else {}
+        return projects.get(name, Project(name))
+
+    def list_project_secrets(self, spec: JobSpec) -> tuple[str, ...]:
+        """Return the names of the secrets that a new job gets from its project."""
+        return list_project_secrets(spec, self.find_project(spec.project))
+
+    def read_commit(self, spec: JobSpec) -> CodeCommit | None:
+        """Return the git commit of a job's code, which ``check_bundle`` has accepted."""
+        return self._bundles.read_commit(spec.bundle) if spec.bundle else None
+
     def with_defaults(self, spec: JobSpec) -> JobSpec:
         """Return the spec with the values that the server chooses for today's nodes.
 
@@ -98,12 +117,14 @@ class SpecValidator(ScopedService):
             problem = self._stored.explain_unusable(spec.checkpoint.storage)
             if problem:
                 raise RefusedError("storage_unusable", problem, "checkpoint.storage")
-        spec = self._inputs.resolve_inputs(
-            _resolve_awaited_jobs(spec, self._queries), self._queries, self._ownership
-        )
+        spec = self._resolve_inputs(_resolve_awaited_jobs(spec, self._queries))
         if new_storage:
             self._references.refuse_nested_storage(spec)
         return spec
+
+    def _resolve_inputs(self, spec: JobSpec) -> JobSpec:
+        secrets = self.list_project_secrets(spec) if spec.inputs else ()
+        return self._inputs.resolve_inputs(spec, self._queries, self._ownership, secrets)
 
     def check_before_storing(self, spec: JobSpec, files: list[str]) -> None:
         """Validate a job before its bundle is stored.
@@ -173,7 +194,7 @@ class SpecValidator(ScopedService):
         references = self._references.resolve_paths(paths)
         # A path into a job that was deleted since ``admit`` has given no reference, and no error.
         # So check again that the inputs and the starting checkpoint exist.
-        self._inputs.resolve_inputs(job.spec, self._queries, self._ownership)
+        self._resolve_inputs(job.spec)
         # ``origin`` is the checkpoint that the job starts from. It has no job id if the spec names
         # it by a path.
         starts_from_path = job.origin is not None and not job.origin.job_id

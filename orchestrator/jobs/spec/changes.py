@@ -29,6 +29,7 @@ LIVE_FIELDS = (
     "restart.max_user_errors",
     "restart.max_infrastructure",
     "restart.window_hours",
+    "timeouts.run_hours",
 )
 NOT_OF_A_RETRY = (
     "a retry always starts from a checkpoint of its own job; "
@@ -83,7 +84,7 @@ def with_live_changes(
     allowed = (*LIVE_FIELDS, *(f"secrets.{name}" for name in spec.secrets))
     # The error must not repeat a wrong name, because that may be a secret's value.
     removed = {name for name, value in changes.items() if value is None}
-    if changes.keys() - allowed or removed - {"max_cost"}:
+    if changes.keys() - allowed or removed - {"max_cost", "timeouts.run_hours"}:
         text = (
             f"an active job takes new values only for {', '.join(allowed)}. "
             "For other changes, cancel it and use `keepstep retry --set`"

@@ -501,7 +501,7 @@ class Timeouts(SpecSection):
         description=(
             "Longest run in hours, above 0, up to 87600; null: no limit. "
             "It counts from the first time RUNNING, without suspended or preempted time. "
-            "Then the job fails as `RunTimeout`."
+            "Then the job fails as `RunTimeout`. `keepstep job set` changes the limit later."
         ),
     )
 

@@ -125,7 +125,7 @@ def _plan_assignment(
     if not is_revised:
         return AssignGroup(spec, assignment)
     revised = replace(assignment, revision=Revision(spec.revision, spec.restart))
-    return AssignGroup(spec, revised, tuple(job.spec.secrets))
+    return AssignGroup(spec, revised, tuple(job.spec.secrets), job.project_secrets)
 
 
 def with_claim_event(

@@ -15,6 +15,7 @@ from pathlib import Path
 import psutil
 import pytest
 
+from keepstep.client import Client
 from keepstep.system.cgroups import memory_folder
 from tests.api.old_uploads import write_upload
 from tests.cluster.conftest import KEEPSTEP, SCRIPTS, Job, Server, agent_of, kill, running_for_users, wait_for
@@ -188,3 +189,13 @@ def test_a_job_fails_with_the_remedy_if_its_user_cannot_reach_the_default_folder
     assert (ended["state"], ended["attempt"], "that user cannot read" in ended["message"]) == ("FAILED", 1, True), ended["message"]
     assert not job.items("incidents")
     assert_nothing_left(job)
+
+
+def test_a_job_with_a_unix_user_gets_its_commit_and_the_secrets_of_its_project(site: Server, tmp_path: Path) -> None:
+    git = "git -c user.name=a -c user.email=a@example.com"
+    subprocess.run(f"git init && {git} commit --allow-empty -m first && git tag v1", shell=True, cwd=tmp_path, check=True)
+    site.post("/projects/shared", {"unix_user": "bin", "secrets": {"KEY": SECRET}, "defaults": {"env.WORD": "hello"}}).raise_for_status()
+    spec = {"command": "echo $(id -un) $(git describe --tags) $WORD $KEY", "working_dir": str(tmp_path), "project": "shared", **SMALL}
+    with Client(state_dir=site.state_dir) as client:
+        job = client.wait(client.submit(spec), timeout=120)
+    assert Job(site, job["id"]).log(0) == "bin v1 hello ***\n"

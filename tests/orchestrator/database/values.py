@@ -12,6 +12,7 @@ from orchestrator.costs.model.periods import AttemptMeter, HardwareShare, Ledger
 from orchestrator.jobs.model.actions import JobUpdate
 from orchestrator.jobs.model.entities import (
     Attempt,
+    CodeCommit,
     Job,
     JobEvent,
     JobPause,
@@ -64,6 +65,7 @@ def retried(job: Job) -> Job:
     """A job that was submitted as a retry and is being deleted."""
     job = replace(job, project="vision", user="ann", chosen=("name",), message_source="attempt-2")
     job = replace(job, protection=ProtectionState(NEVER_RESTORES, True, is_unasked=True))
+    job = replace(job, git=CodeCommit("a" * 40, "main", changed=True), project_secrets=("TOKEN",))
     return replace(
         job, parent=job_id(7), first_job_id=job_id(6), origin=Origin(job_id(7), "/store/x/checkpoints/step-5", 5), deleting_at=T0 + 13
     )

@@ -86,6 +86,8 @@ def test_new_changed_and_deleted_files_reach_other_nodes(node: Callable[[], Node
     (first.work / "inputs").mkdir()
     (first.work / "inputs/data").symlink_to("/etc")
     os.mkfifo(first.work / "pipe")
+    (first.work / ".git").mkdir()
+    (first.work / ".git/index").write_text("each node has its own")
     first.mirror.push((1, 0), tick)
     second.mirror.begin((1, 1), tick)
     assert sorted(os.listdir(second.work)) == ["step-1", "train.py"]

@@ -22,7 +22,7 @@ from workers.launchers.rank_environment import (
     rank_environment,
 )
 from workers.preparation.runtime import PreparedRuntime
-from workers.preparation.working_dir import saved_folder
+from workers.preparation.working_dir import saved_folder, trust_repository
 
 MAX_VARIABLE_NOTES = 5
 
@@ -58,7 +58,8 @@ class JobEnvironment:
         without_job = self._build_launcher_variables({}, runtime, cwd)
         self._node_variables = runtime.variables_inside(without_job) | {"PWD": str(cwd)}
         self.job_variables = VariableExpansion(self._context.spec.env, self._node_variables).values
-        return self._build_launcher_variables(self.job_variables, runtime, cwd)
+        variables = self._build_launcher_variables(self.job_variables, runtime, cwd)
+        return variables | trust_repository(cwd, variables)
 
     def _build_launcher_variables(
         self, job_variables: dict[str, str], runtime: PreparedRuntime, cwd: Path

@@ -62,7 +62,9 @@ def bundle_url(sha256: str, layout: StorageLayout) -> str:
 
 def plan_group_creation(job: Job, attempt: Attempt, layout: StorageLayout) -> CreateGroup:
     """Return the action that creates the group of ``attempt``, the newest one of ``job``."""
-    return CreateGroup(build_group_spec(job, attempt, layout), tuple(job.spec.secrets))
+    return CreateGroup(
+        build_group_spec(job, attempt, layout), tuple(job.spec.secrets), job.project_secrets
+    )
 
 
 def build_group_spec(job: Job, attempt: Attempt, layout: StorageLayout) -> GroupSpec:

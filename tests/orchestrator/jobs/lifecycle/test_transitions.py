@@ -302,7 +302,7 @@ def test_a_run_ends_after_run_hours() -> None:
     assert (step.attempt.state, step.attempt.reason) == (A.REMOVING, "RunTimeout")
     step = look(step.job, step.attempt, ABSENT, removed=True)
     assert (step.job.state, step.job.reason) == (S.FAILED, "RunTimeout")
-    assert step.job.message == "ran longer than timeouts.run_hours = 1"
+    assert step.job.message.startswith("ran longer than timeouts.run_hours = 1; to give it more time, run `keepstep retry")
     waits = look(replace(limited, state=S.PENDING), attempt(A.ENDED), None)
     assert (waits.job.state, waits.job.reason) == (S.FAILED, "RunTimeout")
 

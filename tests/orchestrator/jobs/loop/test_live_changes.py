@@ -9,8 +9,12 @@ import pytest
 from orchestrator.accounts.model.permissions import UserRole
 from orchestrator.accounts.principal import Principal
 from orchestrator.costs.model.cost_limits import CostLimit
-from orchestrator.errors import ForbiddenError
+from orchestrator.errors import ForbiddenError, RefusedError
+from orchestrator.jobs.model.entities import Job
+from orchestrator.jobs.model.states import JobState
+from orchestrator.jobs.rules.lifecycle.stopping import advise_near_time_limit
 from orchestrator.jobs.spec.errors import InvalidSpecError
+from orchestrator.status.rules.job_needs import find_job_need
 from tests.orchestrator.jobs.loop.conftest import Lab
 from tests.orchestrator.make import spec
 
@@ -62,3 +66,45 @@ def test_a_job_starts_with_its_changed_secret(lab: Lab) -> None:
     lab.service.change(job.id, {"secrets.TOKEN": "new-value"})
     lab.until(job, lambda now: now.step)
     assert list(lab.cluster.secrets.values()) == [SECRETS | {"TOKEN": "new-value"}]
+
+
+@pytest.fixture
+def limited(lab: Lab) -> Job:
+    """A job that has just begun to train, with a time limit of 36 s."""
+    job, _ = lab.submission.submit(spec(command=["train", "100000"], timeouts={"run_hours": 0.01}), None, "")
+    return lab.until(job, lambda now: now.step)
+
+
+@pytest.mark.parametrize(("hours", "state"), [(0.012, JobState.FAILED), (1, JobState.RUNNING), (None, JobState.RUNNING)])
+def test_a_new_time_limit_counts_without_a_restart(lab: Lab, limited: Job, hours: float | None, state: JobState) -> None:
+    lab.service.change(limited.id, {"timeouts.run_hours": hours})
+    lab.look(38)
+    assert lab.get(limited).stop is None
+    lab.look(30)
+    after = lab.get(limited)
+    assert (after.state, after.attempt, after.generation) == (state, 1, 0)
+
+
+def test_a_time_limit_must_exceed_the_used_time_without_suspensions(lab: Lab, limited: Job) -> None:
+    lab.look(10)
+    lab.service.suspend(limited.id)
+    lab.until(limited, lambda now: now.state is JobState.SUSPENDED)
+    lab.look(seconds=7200)
+    with pytest.raises(RefusedError) as refusal:
+        lab.service.change(limited.id, {"timeouts.run_hours": 0.001})
+    assert refusal.value.code == "limit_already_spent"
+    assert lab.service.change(limited.id, {"timeouts.run_hours": 1}).spec.timeouts.run_hours == 1
+
+
+def test_more_time_comes_too_late_once_the_job_is_ending(lab: Lab, limited: Job) -> None:
+    assert not lab.until(limited, lambda now: now.stop).state.final
+    with pytest.raises(RefusedError, match="keepstep retry"):
+        lab.service.change(limited.id, {"timeouts.run_hours": 1})
+
+
+def test_a_job_near_its_time_limit_names_the_remedy(limited: Job) -> None:
+    assert limited.started_at is not None
+    assert advise_near_time_limit(limited, limited.started_at + 30) is None
+    need = find_job_need(limited, (), limited.started_at + 33)
+    assert need is not None
+    assert f"another 3 s. To give it more time, run `keepstep job set {limited.id} timeouts.run_hours=HOURS`" in need.message
