@@ -18,7 +18,7 @@ from keepstep.protocol.verification import Verification
 from workers.contract.messages import Outcome, RankReport
 from workers.contract.protection import Rehearsal
 from workers.policy.diagnosis.incidents import describe_resume
-from workers.policy.diagnosis.protection import DECLARED, is_protection_settled
+from workers.policy.diagnosis.protection import DECLARED, SNAPSHOTS, is_protection_settled
 from workers.policy.model.actions import KillRank
 from workers.policy.model.group import Group, GroupDecision, Stop
 from workers.policy.model.observation import GroupObservation, find_script_checkpoint
@@ -74,7 +74,7 @@ def _judge_own_resume(
         text = "No checkpoint matched `restart.resume.when` at the restart"
         return RestartResult(Verification.DIFFERS, text)
     source = quote_job_text(checkpoint.path) if checkpoint.path else "its trainer's checkpoint"
-    if group.progress.counted_step is None:
+    if group.progress.reached_step is None:
         detail = "KeepStep sees no steps of this script, so check in its log where it went on"
     text = join_sentences(
         f"The script restarted with {source}, and trains on",
@@ -153,12 +153,13 @@ def _can_resume(group: Group, observation: GroupObservation, ranks: Ranks) -> bo
     """Return whether a restart would find a state, and would repeat a step after it."""
     if len(ranks) < group.spec.world_size or any(rank.ended_at for rank in ranks):
         return False
-    if not group.expects_steps:
-        return find_script_checkpoint(observation).has_newer
     trial = group.spec.trial
-    if trial and trial.pauses:  # its ranks wait for the kill, in the phase of an evaluation
+    if trial and trial.pauses and group.expects_steps:
+        # Its ranks wait for the kill, in the phase of an evaluation.
         last_step = trial.pauses[0]
         return all(rank.phase is RankPhase.EVAL and (rank.step or 0) >= last_step for rank in ranks)
+    if group.protection.report != SNAPSHOTS:
+        return find_script_checkpoint(observation).has_newer
     first = ranks[0]
     safe_steps = [rank.safe.in_memory for rank in ranks if rank.safe]
     saved_step = min((step for step in safe_steps if step is not None), default=0)

@@ -7,6 +7,7 @@ prove little. But another rate shows that the schedule has begun again.
 
 from __future__ import annotations
 
+import contextlib
 import math
 import os
 import struct
@@ -31,7 +32,7 @@ class LoggedUpdate(NamedTuple):
 
 
 class LearningRateLog:
-    """A rank's newest updates, also from before a restart on this node. Methods raise OSError."""
+    """A rank's newest updates, also from before a restart on this node. Raises OSError."""
 
     def __init__(self, config: RankConfig) -> None:
         assert config.shm is not None
@@ -45,7 +46,8 @@ class LearningRateLog:
         return update if update.number == number else None
 
     def add(self, update: LoggedUpdate) -> None:
-        os.pwrite(self._file, _ENTRY.pack(*update), update.number % KEPT_UPDATES * _ENTRY.size)
+        with contextlib.suppress(OSError):  # with full shared memory, a restart compares nothing
+            os.pwrite(self._file, _ENTRY.pack(*update), update.number % KEPT_UPDATES * _ENTRY.size)
 
     def check_resume(self, number: int, rate: float) -> None:
         """Publish the verdict on the first update of an optimizer that has loaded its state."""
