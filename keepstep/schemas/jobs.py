@@ -226,7 +226,7 @@ class Job(TypedDict):
     """From where the job goes on after a failure. null until that is known. It stays after the job
     has ended.
     """
-    protection_tested: bool
+    protection_tested: bool | None
     """Whether a restart of this job has worked, as far as KeepStep can tell."""
     protection_reason: str | None
     """Why it has this level. The text comes from the job."""

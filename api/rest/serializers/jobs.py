@@ -106,7 +106,7 @@ def describe_protection(job: Job) -> dict[str, Any]:
     report = job.protection.report
     return {
         "protection": report.level.value if report else None,
-        "protection_tested": job.protection.has_resumed,
+        "protection_tested": job.protection.has_resumed if report else None,
         "protection_reason": report.reason if report else None,
         "protection_cost": describe_cost(job),
         "protection_remedy": report.remedy if report and report.remedy else None,
