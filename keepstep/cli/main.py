@@ -43,7 +43,7 @@ from keepstep.client.errors import BadInput, ClientError, StillRunning
 SECTIONS = {
     "Overview": ("status",),
     "Jobs": ("run", "submit", "ls", "wait", "cancel", "suspend", "resume", "retry", "job"),
-    "Look inside a job": ("get", "logs", "events", "incidents", "drill", "open"),
+    "Look inside a job": ("get", "logs", "events", "incidents", "drill", "open", "port-forward"),
     "Results and numbers": ("download", "usage", "study"),
     "Nodes": ("node", "join"),
     "Team": ("project", "user"),
@@ -56,6 +56,8 @@ class ProgramCommand(TyperCommand):
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         """Insert `--` before the user's program, so that its options are not parsed as ours."""
+        if ctx.resilient_parsing:  # the shell asks for completions, so say nothing
+            return super().parse_args(ctx, args)
         options = [param for param in self.params if isinstance(param, TyperOption)]
         takes_value = {name: not option.is_flag for option in options for name in option.opts}
         takes_value["--help"] = False  # but not -h, because of `df -h`
@@ -135,7 +137,7 @@ class SectionedGroup(TyperGroup):
     def resolve_command(self, ctx: Any, args: list[str]) -> Any:
         """Find the command, or fail with at most one suggestion."""
         word = args[0]
-        if word in self.commands or word.startswith("-"):
+        if word in self.commands or word.startswith("-") or ctx.resilient_parsing:
             return super().resolve_command(ctx, args)
         names = [name for section in SECTIONS.values() for name in section if name in self.commands]
         commands = {name: self.commands[name] for name in names}
@@ -171,7 +173,7 @@ class JobGroup(TyperGroup):
     """Points to the top-level commands, because most of those are about jobs too."""
 
     def resolve_command(self, ctx: Any, args: list[str]) -> Any:
-        if any(args[0] in names for names in SECTIONS.values()):
+        if any(args[0] in names for names in SECTIONS.values()) and not ctx.resilient_parsing:
             ctx.fail(f"No such command {args[0]!r}. Did you mean `keepstep {args[0]}`?")
         return super().resolve_command(ctx, args)
 
@@ -193,7 +195,6 @@ app = typer.Typer(
     help=HELP,
     no_args_is_help=True,
     pretty_exceptions_enable=False,
-    add_completion=False,
     rich_markup_mode=None,
     context_settings={"help_option_names": ["-h", "--help"]},
 )
@@ -244,6 +245,7 @@ for command in COMMANDS:
 app.command("run", cls=ProgramCommand)(run.run)
 job.command("exec", cls=ProgramCommand)(live.exec_command)
 app.command("open")(browser.open_pages)
+app.command("port-forward")(live.port_forward)
 for command in JOB_COMMANDS:
     job.command()(command)
 job.command("set")(jobs.set_job)

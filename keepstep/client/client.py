@@ -588,18 +588,22 @@ class Client(NodeClient, AccountClient, TargetClient):
         command: Sequence[str] = (),
         rank: int = 0,
         terminal: Mapping[str, Any] | None = None,
+        port: int | None = None,
     ) -> ExecHandle:
         """Return a command to run beside a rank, in a ``with`` block.
 
-        ``command``: empty for a shell. ``terminal``: rows and columns.
+        ``command``: empty for a shell. ``terminal``: rows and columns. ``port``: instead of a
+        command, open the tunnel that `keepstep port-forward` uses.
         """
         transport = self._server
         path = _job_path(job, "execs")
         terminal_size = dict(terminal) if terminal else terminal
         opened = transport.post(
-            path, {"rank": rank, "command": [*command], "terminal": terminal_size}
+            path, {"rank": rank, "command": [*command], "terminal": terminal_size, "port": port}
         )
-        return ExecHandle(transport, _job_path(opened["job_id"], "execs", opened["id"]))
+        return ExecHandle(
+            transport, _job_path(opened["job_id"], "execs", opened["id"]), opened["job_id"]
+        )
 
     # Checkpoints
 

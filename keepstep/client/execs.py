@@ -34,7 +34,8 @@ class ExecHandle:
     thread may write while another reads. ``interrupt`` and ``resize`` also work in signal handlers.
     """
 
-    def __init__(self, transport: HttpTransport, path: str) -> None:
+    def __init__(self, transport: HttpTransport, path: str, job_id: str) -> None:
+        self.job_id = job_id
         self._transport = transport
         self._path = path
         self._accepted_bytes = 0
@@ -55,12 +56,16 @@ class ExecHandle:
 
     def output(self) -> Iterator[ExecOutput]:
         """Yield the output piece by piece. The last piece has the exit code."""
-        for number in itertools.count():
-            piece: ExecOutput = _retry_during_outage(self._transport.get, self._path, number=number)
+        for piece in self.poll_output():
             if piece["stdout"] or piece["stderr"] or piece["exit_code"] is not None:
                 yield piece
             if piece["exit_code"] is not None:
                 return
+
+    def poll_output(self) -> Iterator[ExecOutput]:
+        """Yield each answer of the node, without end. An answer may be empty."""
+        for number in itertools.count():
+            yield _retry_during_outage(self._transport.get, self._path, number=number)
 
     def write(self, data: bytes) -> None:
         """Send input, and wait until the command has accepted it."""

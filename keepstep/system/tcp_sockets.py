@@ -37,12 +37,14 @@ class TcpSocket:
     """A TCP socket as the kernel reports it.
 
     ``user``: None if no process has it open, because it is closed or not accepted yet.
+    ``inode``: identifies it among the open files of a process; 0 in the same cases.
     """
 
     local: TcpEndpoint
     remote: TcpEndpoint
     state: int
     user: int | None
+    inode: int
 
 
 def to_endpoint(name: Any) -> TcpEndpoint:
@@ -108,7 +110,7 @@ def _ask_kernel(local: TcpEndpoint, remote: TcpEndpoint) -> TcpSocket | None:
         return None
     # A socket without an inode is open in no process, so its user id means nothing.
     state, user, inode = _ANSWER.unpack_from(answer, _HEADER.size)
-    return TcpSocket(local, remote, state, user if inode else None)
+    return TcpSocket(local, remote, state, user if inode else None, inode)
 
 
 def iter_tcp_sockets() -> Iterator[TcpSocket]:
@@ -122,6 +124,7 @@ def iter_tcp_sockets() -> Iterator[TcpSocket]:
                     _parse_endpoint(remote),
                     int(state, 16),
                     int(user) if inode != "0" else None,
+                    int(inode),
                 )
 
 

@@ -184,7 +184,7 @@ def open_parts(
         launcher=launcher,
         ranks=ranks,
         gpu_memory=GpuMemoryGate(context, launcher, ranks),
-        execs=ExecManager(context.mask, environment, launcher),
+        execs=ExecManager(context, environment, launcher),
         snapshots=snapshots,
         folders=folders,
         files=files,

@@ -22,7 +22,8 @@ class Terminal:
 class ExecOrder:
     """A request to run a command beside a rank.
 
-    ``command`` is empty for a shell. ``token`` names the exec on its node.
+    ``command`` is empty for a shell. ``token`` names the exec on its node. With a ``port``, no
+    command runs: input and output carry a tunnel to that port of the job.
     """
 
     token: str
@@ -30,6 +31,7 @@ class ExecOrder:
     command: tuple[str, ...]
     terminal: Terminal | None
     by_admin: bool = True
+    port: int | None = None
 
 
 @dataclass(frozen=True)

@@ -14,6 +14,7 @@ from pathlib import Path
 
 from keepstep.system.cgroups import find_memory_cgroups
 from keepstep.system.process_tree import send_signal
+from workers.system.process_limits import find_process_cgroup, limit_processes
 
 PREFIX = "keepstep-"  # then the node's mark
 PROCESSES = "cgroup.procs"
@@ -45,7 +46,7 @@ def limit_job(mark: str, limit_bytes: int) -> None:
     """Move this process into a new cgroup for one node of a job, with this limit of memory.
 
     ``mark`` is the unique name of the job's processes on this node. The limit includes the job's
-    files in shared memory. Raises OSError.
+    files in shared memory. Also limit its processes, if possible. Raises OSError.
     """
     parent = find_parent_cgroup()
     if parent is None:
@@ -55,6 +56,7 @@ def limit_job(mark: str, limit_bytes: int) -> None:
     name = "memory.max" if (folder / "memory.max").exists() else "memory.limit_in_bytes"
     (folder / name).write_text(str(limit_bytes))
     (folder / PROCESSES).write_text(str(os.getpid()))
+    limit_processes(folder)
 
 
 def remove_cgroup(folder: Path) -> None:
@@ -66,7 +68,9 @@ def remove_cgroup(folder: Path) -> None:
             # The file shows a process in another pid namespace as 0, which we must skip.
             for pid in filter(None, map(int, (folder / PROCESSES).read_text().split())):
                 send_signal(pid, signal.SIGKILL)
-            folder.rmdir()
+            # With cgroup v1, these are two. Only ``folder`` leads to the other, so it goes last.
+            for cgroup in filter(Path.exists, (find_process_cgroup(folder), folder)):
+                cgroup.rmdir()
         time.sleep(0.005)
 
 

@@ -6,7 +6,7 @@ from base64 import b64decode, b64encode
 from typing import Annotated
 
 from fastapi import APIRouter, Path, Query
-from pydantic import AfterValidator, Field
+from pydantic import AfterValidator, Field, model_validator
 
 from api.http import threads
 from api.http.body import RequestBody
@@ -81,6 +81,21 @@ class ExecRequest(RequestBody):
     terminal: TerminalRequest | None = Field(
         None, description="{rows, columns, term}: give the command a terminal; null: pipes."
     )
+    port: int | None = Field(
+        None,
+        ge=1,
+        le=65535,
+        description=(
+            "1 to 65535: run no command, but open a tunnel to this port of the job. "
+            "Only `keepstep port-forward` knows the format of its input and output."
+        ),
+    )
+
+    @model_validator(mode="after")
+    def _refuse_port_with_command(self) -> ExecRequest:
+        if self.port and (self.command or self.terminal):
+            raise make_spec_error("runs no command; leave out `command` and `terminal`", "port")
+        return self
 
 
 class InputRequest(RequestBody):
@@ -144,7 +159,7 @@ def open_exec(
     asked: ExecRequest,
 ) -> schemas.Exec:
     job, exec_id = use_cases.inspection.open(
-        ref, asked.rank, asked.command, _to_terminal(asked.terminal)
+        ref, asked.rank, asked.command, _to_terminal(asked.terminal), asked.port
     )
     return schemas.Exec(id=exec_id, job_id=job.id)
 
@@ -191,7 +206,7 @@ async def read_exec(
 ) -> schemas.ExecOutput:
     """Waits up to a second for the next piece of output, which may be empty.
 
-    Secrets are masked as in logs.
+    Secrets are masked as in logs, except in the tunnel to a port.
     """
     output = await _OUTPUT.run(use_cases.inspection.read, ref, exec_id, number)
     return schemas.ExecOutput(

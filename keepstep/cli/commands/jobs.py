@@ -27,6 +27,7 @@ from keepstep.cli.commands.options import (
     ReasonOption,
     StateDir,
     choose_file,
+    complete_job,
     connect,
     parse_max_cost,
 )
@@ -82,7 +83,12 @@ AfterOption = Annotated[
     ),
 ]
 JobOrLabels = Annotated[
-    str | None, typer.Argument(metavar="JOB", help="Job id or name. Leave it out with --label.")
+    str | None,
+    typer.Argument(
+        metavar="JOB",
+        help="Job id or name. Leave it out with --label.",
+        autocompletion=complete_job,
+    ),
 ]
 LabelsOption = Annotated[
     list[str] | None,
@@ -538,7 +544,11 @@ def get(
 def cancel(
     jobs: Annotated[
         list[str] | None,
-        typer.Argument(metavar="JOB...", help="Job ids or names. Leave them out with --label."),
+        typer.Argument(
+            metavar="JOB...",
+            help="Job ids or names. Leave them out with --label.",
+            autocompletion=complete_job,
+        ),
     ] = None,
     labels: LabelsOption = None,
     project: ProjectOption = None,

@@ -1,15 +1,17 @@
-"""stacks, exec: a look into a running job."""
+"""stacks, exec, port-forward: a look into a running job."""
 
 from __future__ import annotations
 
 import os
 import re
 import signal
+import socket
 import sys
 import threading
 from base64 import b64decode
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
 from importlib.util import find_spec
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -17,7 +19,7 @@ import typer
 
 from keepstep.cli.commands.options import AsJson, JobRef, StateDir, connect
 from keepstep.cli.output import show
-from keepstep.client.errors import ClientError
+from keepstep.client.errors import BadInput, ClientError
 
 if TYPE_CHECKING:
     from keepstep.client.execs import ExecHandle
@@ -140,3 +142,62 @@ def _attach_terminal(running: ExecHandle, has_terminal: bool) -> Iterator[None]:
             previous_handler = signal.signal(number, handler)
             undo.callback(signal.signal, number, previous_handler)
         yield
+
+
+def port_forward(
+    job: JobRef,
+    port: Annotated[
+        str,
+        typer.Argument(
+            metavar="PORT",
+            help=(
+                "The port in the job, such as 8888. To use another one on your machine, write "
+                "LOCAL:PORT. 0 as LOCAL takes a free one."
+            ),
+        ),
+    ],
+    rank: Annotated[int, typer.Option(min=0, help="The rank on whose node the port is.")] = 0,
+    as_json: AsJson = False,
+    state_dir: StateDir = None,
+) -> None:
+    """Reach Jupyter, TensorBoard or another server in a job.
+
+    It listens on 127.0.0.1 until you press Ctrl-C, and connects only to the job's own processes.
+    If the job restarts or moves, new connections follow it.
+    """
+    import asyncio
+
+    from keepstep.client.port_forwarding import forward_connections
+
+    local_port, job_port = _parse_ports(port)
+    try:
+        listener = socket.create_server(("127.0.0.1", local_port))
+    except OSError as error:
+        raise BadInput(
+            f"cannot listen on port {local_port} of this machine ({os.strerror(error.errno or 0)});"
+            " choose another one with LOCAL:PORT, or any free one with 0:PORT",
+            field="PORT",
+        ) from error
+    with listener:
+        client = connect(state_dir)
+        handle = client.exec(job, rank=rank, port=job_port)
+        address = f"127.0.0.1:{listener.getsockname()[1]}"
+        if as_json:
+            show.print_json({"address": address, "job_id": handle.job_id, "port": job_port})
+        else:
+            print(f"http://{address} leads to port {job_port} of {job}. To stop, press Ctrl-C.")
+        sys.stdout.flush()
+        # Use the id from now on, because another job may take the name.
+        reopen = partial(client.exec, handle.job_id, rank=rank, port=job_port)
+        asyncio.run(forward_connections(listener, handle, reopen, show.print_remark))
+
+
+def _parse_ports(text: str) -> tuple[int, int]:
+    """Return the local port and the job's, from PORT or LOCAL:PORT. Raises BadInput."""
+    match = re.fullmatch(r"(?:([0-9]{1,5}):)?([1-9][0-9]{0,4})", text)
+    if not match or max(map(int, match.groups("0"))) > 65535:
+        raise BadInput(
+            f"{text!r} is not a port from 1 to 65535; write 8888, or LOCAL:PORT as in 9000:8888",
+            field="PORT",
+        )
+    return int(match[1] or match[2]), int(match[2])

@@ -13,7 +13,20 @@ import typer
 from keepstep.cli.output import show
 from keepstep.client.client import Client
 from keepstep.client.discovery import LOOPBACK
-from keepstep.client.errors import BadInput
+from keepstep.client.errors import BadInput, ClientError
+
+
+def complete_job(ctx: typer.Context) -> list[str]:
+    """Return the names of active and recent jobs for the shell; none without a server."""
+    try:
+        jobs = Client(state_dir=ctx.params.get("state_dir")).list(limit=100, active_first=True)
+    except ClientError:
+        return []
+    # The shell inserts a word without quotes, and a colleague can put `$(...)` into a name.
+    return sorted(
+        {job["name"] if re.fullmatch(r"\w[\w.=+-]*", job["name"]) else job["id"] for job in jobs}
+    )
+
 
 AsJson = Annotated[bool, typer.Option("--json", help="Print JSON, as the REST API returns it.")]
 StateDir = Annotated[
@@ -26,7 +39,9 @@ StateDir = Annotated[
 JobRef = Annotated[
     str,
     typer.Argument(
-        metavar="JOB", help="Job id or name. If the name starts with a dash, put `--` before it."
+        metavar="JOB",
+        help="Job id or name. If the name starts with a dash, put `--` before it.",
+        autocompletion=complete_job,
     ),
 ]
 FileArgument = Annotated[

@@ -1,1 +1,1 @@
-"""How ranks share values through a store, and keep untrusted peers off their ports."""
+"""How ranks share values through a store and guard their ports, and how a user reaches a port."""

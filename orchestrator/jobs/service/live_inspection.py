@@ -60,12 +60,18 @@ class LiveJobService(ScopedService):
         return merged
 
     def open(
-        self, ref: str, rank: int, command: Sequence[str], terminal: Terminal | None
+        self,
+        ref: str,
+        rank: int,
+        command: Sequence[str],
+        terminal: Terminal | None,
+        port: int | None = None,
     ) -> tuple[Job, str]:
         """Prepare a command beside a rank and record it. Return the job and the command's id.
 
-        An empty ``command`` opens a shell. It starts with the first ``read`` or ``write``. Raises
-        like ``stacks``, and RefusedError ``rank_out_of_range``, ``exec_not_possible``.
+        An empty ``command`` opens a shell, or with ``port`` a tunnel to that port of the job. It
+        starts with the first ``read`` or ``write``. Raises like ``stacks``, and RefusedError
+        ``rank_out_of_range``, ``exec_not_possible``.
         """
         job = self._require_running_job(ref)
         token = secrets.token_hex(16)
@@ -80,7 +86,9 @@ class LiveJobService(ScopedService):
         by_admin = self.principal.may(Permission.ADMINISTER)
         with _translate_refusal(lambda why: RefusedError("exec_not_possible", why)):
             answer = self._groups.open_exec(
-                job.id, job.attempt, ExecOrder(token, rank, tuple(command), terminal, by_admin)
+                job.id,
+                job.attempt,
+                ExecOrder(token, rank, tuple(command), terminal, by_admin, port),
             )
             node, masked = validate_response(tuple[int, LongText], answer)
             # The job returns the command with its secrets masked. The event and the audit log
@@ -89,13 +97,15 @@ class LiveJobService(ScopedService):
                 raise ValueError(
                     "the job answered with another command than yours, so KeepStep did not start it"
                 )
-        self._record_exec(job, rank, masked, is_shell=not command)
+        self._record_exec(job, rank, masked, port)
         return job, f"{job.attempt}-{node}-{token}"
 
-    def _record_exec(self, job: Job, rank: int, masked_command: str, is_shell: bool) -> None:
-        """Add an event for a command or shell. The audit log gets the command in full length."""
+    def _record_exec(self, job: Job, rank: int, masked_command: str, port: int | None) -> None:
+        """Add an event for a command, shell or port. The audit log gets a command in full."""
         who = self.principal.who
-        if is_shell:
+        if port:
+            text = f"{who} forwarded port {port} beside rank {rank}"
+        elif not masked_command:
             text = f"{who} opened a shell beside rank {rank}"
         else:
             text = f"{who} ran a command beside rank {rank}: {masked_command[:MAX_EVENT_CHARS]}"
@@ -112,7 +122,9 @@ class LiveJobService(ScopedService):
                 rank=rank,
             ),
         )
-        detail = text if is_shell else f"{who} ran a command beside rank {rank}: {masked_command}"
+        detail = (
+            f"{who} ran a command beside rank {rank}: {masked_command}" if masked_command else text
+        )
         self.principal.audit(detail=detail)
 
     def write(self, ref: str, exec_id: str, given: ExecInput) -> int:

@@ -81,5 +81,5 @@ def server_commands(folder: Path, runs: str, ended: str) -> dict[str, list[str]]
         "status": [], "job metrics": [runs], "usage": [], "open": [runs, "--no-browser"],
         "job stacks": [runs], "job exec": [runs, "true"], "run": ["-d", "--set", "working_dir=null", "true"],
         "job files": [runs], "download": [runs, "work", "-o", str(folder)],
-        "job set": [runs, "--max-cost", "none"],
+        "job set": [runs, "--max-cost", "none"], "port-forward": [runs, "0:8888"],
     }  # fmt: skip

@@ -2,15 +2,9 @@
 
 from __future__ import annotations
 
-import os
 import re
-import shutil
-import socket
 import ssl
-import subprocess
-import time
 from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
 
 import httpx
@@ -27,57 +21,20 @@ from tests.api.job_logs import Logs
 from tests.api.pages.histories import trained
 from tests.browser import browser, log_in
 from tests.orchestrator import make
+from tests.proxy import PATH, needs_nginx, nginx
 
-NGINX = shutil.which("nginx", path=f"{os.environ['PATH']}:/usr/sbin")
-HOST = "127.0.0.2"  # for 127.0.0.1 the client reads no certificates from the environment
-PATH = "/train"
-GUIDE = Path(__file__).parents[3] / "docs" / "how-to/security.md"
-AROUND = "{user} daemon off; pid nginx.pid; error_log stderr; events {{}} http {{ access_log off; {temporary} {server} }}"
-TEMPORARY = "".join(f"{kind}_temp_path {kind};" for kind in ("client_body", "proxy", "fastcgi", "uwsgi", "scgi"))
-
-
-pytestmark = [pytest.mark.slow, pytest.mark.skipif(NGINX is None, reason="nginx is not installed; run .ci/install-programs")]
-
-
-@contextmanager
-def nginx(server: Running, path: str = "") -> Iterator[str]:
-    """Yield the address of KeepStep behind the proxy."""
-    folder = server.state_dir
-    certificate, key = folder / "keepstep.pem", folder / "keepstep.key"
-    subject = ["-subj", "/CN=keepstep", "-addext", f"subjectAltName=IP:{HOST}"]
-    made = ["openssl", "req", "-x509", "-newkey", "rsa:2048", "-nodes", "-days", "1", *subject, "-keyout", key, "-out", certificate]
-    subprocess.run(made, check=True, capture_output=True)
-    with socket.socket() as free:
-        free.bind((HOST, 0))
-        port = free.getsockname()[1]
-    text, below_a_path = re.findall(r"```nginx\n(.*?)```", GUIDE.read_text(), re.DOTALL)
-    if path:
-        text = re.sub(r" +location / .*\n.*\n", below_a_path, text)
-    for known, here in {"443": f"{HOST}:{port}", "/etc/ssl": str(folder), "127.0.0.1:8765": f"127.0.0.1:{server.port}"}.items():
-        assert known in text
-        text = text.replace(known, here)
-    user = "user root;" if os.geteuid() == 0 else ""  # who may enter this folder
-    (folder / "nginx.conf").write_text(AROUND.format(user=user, temporary=TEMPORARY, server=text))
-    with subprocess.Popen([str(NGINX), "-p", folder, "-c", folder / "nginx.conf"]) as running, pytest.MonkeyPatch.context() as patch:
-        patch.setenv("SSL_CERT_FILE", str(certificate))
-        try:
-            while socket.socket().connect_ex((HOST, port)):
-                assert running.poll() is None
-                time.sleep(0.05)
-            yield f"https://{HOST}:{port}{path}"
-        finally:
-            running.terminate()
+pytestmark = [pytest.mark.slow, needs_nginx]
 
 
 @pytest.fixture
 def proxy(server: Running) -> Iterator[str]:
-    with nginx(server) as address:
+    with nginx(server.state_dir, server.port) as address:
         yield address
 
 
 @pytest.fixture
 def proxy_with_path(server: Running) -> Iterator[str]:
-    with nginx(server, PATH) as address:
+    with nginx(server.state_dir, server.port, PATH) as address:
         yield address
 
 
@@ -138,7 +95,7 @@ def test_the_api_description_names_the_path(visitor: httpx.Client) -> None:
 def test_single_sign_on_below_the_path(tmp_path: Path, upgraded: Path) -> None:
     with identity_provider() as issuer:
         provider = OidcProvider(load_server_settings(tmp_path, oidc_issuer=issuer, oidc_client_id="keepstep", oidc_client_secret="secret"))
-        with serving(tmp_path, upgraded, NoCluster(), provider) as server, nginx(server, PATH) as address:
+        with serving(tmp_path, upgraded, NoCluster(), provider) as server, nginx(server.state_dir, server.port, PATH) as address:
             server.http.post("/api/v1/users", json={"name": "ann@example.com", "role": "viewer"}).raise_for_status()
             with httpx.Client(follow_redirects=True, verify=False, trust_env=False) as client:
                 at_provider = client.get(f"{address}/login/sso?next=/projects").url

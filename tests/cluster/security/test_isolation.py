@@ -19,13 +19,26 @@ from keepstep.system.cgroups import memory_folder
 from tests.api.old_uploads import write_upload
 from tests.cluster.conftest import KEEPSTEP, SCRIPTS, Job, Server, agent_of, kill, running_for_users, wait_for
 from tests.users import needs_root
-from workers.system import memory_limits
+from workers.system import memory_limits, process_limits
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow, needs_root]
 SECRET = "the-secret-of-project-vision"
 OF_ROOT = "a-login-of-the-node"
 SHOWS_VARIABLES = "import json, os; open('variables-' + os.environ['RANK'], 'w').write(json.dumps(dict(os.environ)))\n"
 SMALL = {"framework": "plain", "checkpoint": {}, "resources": {"nodes": 1, "cpus_per_node": 0.25}}
+FORK_BOMB = """
+import os, time
+while not os.path.exists("enough"):
+    time.sleep(0.1)
+os.nice(19)
+while True:
+    try:
+        os.fork()
+    except BlockingIOError:
+        if "GIVES_UP" in os.environ:
+            raise
+        time.sleep(1)
+"""
 SHOWS_USER = """
 import getpass, os
 print(os.getuid(), getpass.getuser(), os.access(os.environ["FILE"], os.R_OK), os.access(os.environ["HOME"], os.W_OK))
@@ -168,6 +181,24 @@ def test_memory_is_limited(site: Server) -> None:
     )  # fmt: skip
     ended = job.wait()
     assert (ended["state"], "512 MiB" in ended["message"], "memory_gb" in ended["message"]) == ("FAILED", True, True), ended["message"]
+
+
+@pytest.mark.parametrize("ending", ["CANCELLED", pytest.param("FAILED", marks=pytest.mark.exhaustive)])
+def test_a_fork_bomb_stops_at_its_limit_and_the_job_says_so(site: Server, ending: str) -> None:
+    if problem := memory_limits.find_cgroup_problem():
+        pytest.skip(problem)
+    env = {"GIVES_UP": "1"} if ending == "FAILED" else {}
+    job = site.submit({"train.py": FORK_BOMB}, project="speech", env=env, restart={"max_user_errors": 0}, **SMALL)
+    cgroup = process_limits.find_process_cgroup(memory_folder(job.pid(0)))
+    assert int((cgroup / "pids.max").read_text()) > 1000
+    (cgroup / "pids.max").write_text(str(int((cgroup / "pids.current").read_text()) + 20))  # to spare this machine
+    job.let_finish()
+    wait_for("the notice", lambda: job.messages("Notice", "processes and threads"))
+    if ending == "CANCELLED":
+        site.post(f"/jobs/{job.id}/cancel", {"grace_s": 1}).raise_for_status()
+    assert (job.wait()["state"], job.get()["attempt"]) == (ending, 1)
+    assert_nothing_left(job)
+    assert not cgroup.exists()
 
 
 def test_a_job_never_runs_as_another_user_than_its_projects(site: Server) -> None:

@@ -1,4 +1,4 @@
-"""The commands of `keepstep job exec` on one node.
+"""The commands of `keepstep job exec` on one node. A forwarded port counts as a command.
 
 - A command starts at the first call for its input or output. The server has recorded it by then.
 - It ends, with all that it has started, if its client is silent for ``LEASE_S``.
@@ -32,8 +32,10 @@ from keepstep.protocol.messages import (
     decode_untrusted,
     encode_message,
 )
+from workers.agent.node_context import NodeContext
 from workers.agent.ranks.job_environment import JobEnvironment
 from workers.agent.ranks.launcher_client import LauncherClient
+from workers.agent.ranks.port_forwarding import PortSession
 from workers.contract.execs import CHUNK_BYTES, WAIT_S, ExecInput, ExecOrder, ExecOutput, Terminal
 from workers.launchers.rank_environment import exec_environment
 
@@ -52,13 +54,13 @@ class ExecManager:
     """
 
     def __init__(
-        self, mask: SecretMask, environment: JobEnvironment, launcher: LauncherClient
+        self, context: NodeContext, environment: JobEnvironment, launcher: LauncherClient
     ) -> None:
-        self._mask = mask
+        self._context = context
         self._environment = environment
         self._launcher = launcher
         self._orders: dict[str, ExecOrder] = {}
-        self._sessions: dict[str, _ExecSession] = {}
+        self._sessions: dict[str, _ExecSession | PortSession] = {}
         self._leases: dict[str, asyncio.TimerHandle] = {}
 
     def open(self, order: ExecOrder) -> str:
@@ -66,12 +68,12 @@ class ExecManager:
         self._require_rank_variables(order.rank)
         if len(self._orders) >= MAX_EXECS:
             raise ValueError(
-                f"the node of rank {order.rank} already runs {MAX_EXECS} commands in this job; "
-                "end one of them"
+                f"the node of rank {order.rank} already runs {MAX_EXECS} commands and "
+                "forwarded ports in this job; end one of them"
             )
         self._orders[order.token] = order
         self._renew_lease(order.token)
-        return shlex.join(map(self._mask.text, order.command))
+        return shlex.join(map(self._context.mask.text, order.command))
 
     async def write(self, token: str, client_input: ExecInput) -> int:
         """Pass on input. Returns how many bytes the command has accepted since its start."""
@@ -102,17 +104,22 @@ class ExecManager:
             self._leases[token].cancel()
         self._leases[token] = asyncio.get_running_loop().call_later(LEASE_S, self.end, token)
 
-    def _get_or_start_session(self, token: str) -> _ExecSession:
+    def _get_or_start_session(self, token: str) -> _ExecSession | PortSession:
         order = self._orders.get(token)
         if order is None:
             raise ValueError(ENDED_MESSAGE)
+        if order.port and order.rank not in self._context.all_ranks:
+            self.end(token)
+            raise ValueError(f"rank {order.rank} has moved to another node")
         self._renew_lease(token)
-        if token not in self._sessions:
+        if token not in self._sessions and order.port:
+            self._sessions[token] = PortSession(order.port, self._context.mark)
+        elif token not in self._sessions:
             try:
                 self._sessions[token] = _ExecSession(
                     order,
                     self._launcher,
-                    self._mask,
+                    self._context.mask,
                     exec_environment(self._require_rank_variables(order.rank)),
                 )
             except OSError as error:

@@ -40,6 +40,7 @@ from workers.network.tcp_ports import ReservedPorts
 from workers.policy.integrity.verification import merge_verdicts
 from workers.preparation.working_dir import saved_folder
 from workers.storage.folders import local_path
+from workers.system.process_limits import read_reached_limit
 
 LOG_FLUSH_S = 5.0  # at shutdown, for storage to accept the last output
 NOTE_CHARACTERS = 4000
@@ -433,7 +434,8 @@ class RankProcesses:
     def _read_notes(self) -> bool:
         """Collect the notes that ranks leave in shared memory, which become events of the job.
 
-        Returns whether there are new ones. Also add a note for each invalid status page.
+        Returns whether there are new ones. Also add a note for each invalid status page, and one
+        if the job has reached its limit of processes.
         """
         new_notes = read_notes(self._context.shm, self._reported_notes)
         self._reported_notes |= new_notes.keys()
@@ -447,6 +449,14 @@ class RankProcesses:
                 text = f"values of rank {number} were left out, because {rank.problem}. "
                 text += "Report steps and metrics only with `run.step`"
                 self._context.notes.add_once(number, EventReason.NOTICE, text)
+        if limit := read_reached_limit(self._context.mark):
+            self._context.notes.add_once(
+                min(self._ranks, default=0),
+                EventReason.NOTICE,
+                f"the job has reached its limit of {limit} processes and threads on a node, so "
+                "it could not start more. Look for code that starts them without end, or use "
+                "fewer loader workers and a lower OMP_NUM_THREADS",
+            )
         return bool(new_notes)
 
     @property

@@ -15,6 +15,8 @@ def test_bad_requests_name_their_problem(server: Running) -> None:
         ("execs", {"command": ["a\0"]}, "command"),
         ("execs", {"command": ["a" * 20_000]}, "command"),
         ("execs", {"terminal": {"rows": 1, "columns": 70_000}}, "terminal.columns"),
+        ("execs", {"port": 70_000}, "port"),
+        ("execs", {"port": 80, "command": ["ls"]}, "port"),
         ("execs/x", {"data": "é"}, "data"),
     ):
         assert [error["field"] for error in server.http.post(f"{url}/{path}", json=body).json()["errors"]] == [field]
