@@ -12,9 +12,8 @@ import pytest
 from tests.api.conftest import TOKEN, Running
 
 pytestmark = pytest.mark.slow
-# The `true` keeps bash from replacing itself, so that typer can see which shell calls it.
 COMPLETES = """
-keepstep --show-completion > script; source script; true
+keepstep --show-completion > completion; source ./completion
 COMP_WORDS=(keepstep "$@"); COMP_CWORD=$#
 _keepstep_completion keepstep; echo "${COMPREPLY[@]}"
 """

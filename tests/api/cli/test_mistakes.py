@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+import socket
 from pathlib import Path
 from typing import Any
 
@@ -153,3 +154,13 @@ def test_a_job_file_is_an_argument(tmp_path: Path, command: list[str]) -> None:
     assert keepstep(*command, file).stderr == "error: comand: unknown field; did you mean `command`?\n"
     assert "FILE: is missing" in keepstep(*command).stderr
     assert "name one job file" in keepstep(*command, file, "-f", file).stderr
+
+
+@pytest.mark.parametrize("port", ["http", "0", "70000", "70000:80", "1:2:3"])
+def test_port_forward_says_how_to_write_a_port(port: str) -> None:
+    assert "LOCAL:PORT" in keepstep("port-forward", "mine", port).stderr
+
+
+def test_port_forward_says_what_to_do_if_the_local_port_is_taken() -> None:
+    with socket.create_server(("127.0.0.1", 0)) as taken:
+        assert "0:PORT" in keepstep("port-forward", "mine", str(taken.getsockname()[1])).stderr

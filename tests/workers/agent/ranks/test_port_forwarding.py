@@ -8,7 +8,7 @@ import socket
 import subprocess
 import sys
 from collections.abc import AsyncIterator, Iterator
-from contextlib import asynccontextmanager, closing, contextmanager
+from contextlib import asynccontextmanager, closing, contextmanager, suppress
 from ipaddress import IPv6Address
 from itertools import count
 
@@ -67,12 +67,13 @@ class Forwarded:
         return await asyncio.open_connection(sock=ours)
 
     async def echo(self, data: bytes) -> bytes:
-        """Send all, end the input, and return the answer."""
+        """Send all, end the input, and return the answer, which is empty after a refusal."""
         reader, writer = await self.connect()
-        with closing(writer):
+        with closing(writer), suppress(ConnectionResetError):
             writer.write(data)
             writer.write_eof()
             return await reader.read()
+        return b""
 
 
 @asynccontextmanager
