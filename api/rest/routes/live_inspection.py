@@ -28,8 +28,6 @@ ExecId = Annotated[
     str, Path(min_length=1, max_length=100, description="Id of the command, 1 to 100 characters.")
 ]
 COMMAND_BYTES = 16 * 1024
-# They mostly wait; more would use up the calls to Ray that the control loop needs too.
-_OUTPUT = threads.Lane("exec-output", "server")
 
 
 def _validate_command(command: list[str]) -> list[str]:
@@ -208,7 +206,10 @@ async def read_exec(
 
     Secrets are masked as in logs, except in the tunnel to a port.
     """
-    output = await _OUTPUT.run(use_cases.inspection.read, ref, exec_id, number)
+    # More threads would use up the calls to Ray that the control loop needs too. Reads of commands
+    # mostly wait, so tunnels must not queue behind them.
+    lane = threads.Lane("tunnel-output" if exec_id.endswith("-port") else "exec-output", "server")
+    output = await lane.run(use_cases.inspection.read, ref, exec_id, number)
     return schemas.ExecOutput(
         stdout=b64encode(output.stdout).decode(),
         stderr=b64encode(output.stderr).decode(),

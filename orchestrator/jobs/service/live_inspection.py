@@ -27,7 +27,8 @@ from orchestrator.jobs.rules.lifecycle.report_validation import validate_respons
 from orchestrator.jobs.service.service import JobService
 from workers.contract.execs import ExecInput, ExecOrder, ExecOutput, Terminal
 
-_EXEC_ID = re.compile(r"([0-9]{1,9})-([0-9]{1,9})-([0-9a-f]{32})")  # attempt, node, token
+# Attempt, node and token. The id of a tunnel ends with "-port".
+_EXEC_ID = re.compile(r"([0-9]{1,9})-([0-9]{1,9})-([0-9a-f]{32})(?:-port)?")
 _STATES_WITH_RANKS = (JobState.STARTING, JobState.RUNNING, JobState.RECOVERING)
 MAX_EVENT_CHARS = 2000  # characters of a command in its event
 LongText = Annotated[str, ValueLimits(4 << 20)]
@@ -98,7 +99,7 @@ class LiveJobService(ScopedService):
                     "the job answered with another command than yours, so KeepStep did not start it"
                 )
         self._record_exec(job, rank, masked, port)
-        return job, f"{job.attempt}-{node}-{token}"
+        return job, f"{job.attempt}-{node}-{token}" + ("-port" if port else "")
 
     def _record_exec(self, job: Job, rank: int, masked_command: str, port: int | None) -> None:
         """Add an event for a command, shell or port. The audit log gets a command in full."""
