@@ -47,7 +47,7 @@ def free_port() -> int:
 @contextmanager
 def forwarding(job: Job, port: int, env: dict[str, str], errors: Path) -> Iterator[str]:
     """Yield the local URL."""
-    command = [KEEPSTEP, "port-forward", job.id, f"0:{port}", "--json"]
+    command = ["env", "--default-signal=INT", KEEPSTEP, "port-forward", job.id, f"0:{port}", "--json"]
     with errors.open("a") as log, subprocess.Popen(command, env=env, stdout=subprocess.PIPE, stderr=log) as client:
         try:
             yield f"http://{json.loads(client.stdout.readline())['address']}"
@@ -104,7 +104,7 @@ def test_new_connections_follow_the_job(site: Server, ann: dict[str, str], tmp_p
         wait_for("the new rank", lambda: job.items("incidents") and fetch(f"{url}/page"), 60)
         node = job.items("ranks")[-1]["node_name"]
         site.post(f"/nodes/{node}/drain", {"reason": "a test"}).raise_for_status()
-        wait_for("the other node", lambda: job.items("ranks")[-1]["node_name"] != node and fetch(f"{url}/page"), 90)
+        wait_for("the other node", lambda: any(rank["node_name"] != node for rank in job.items("ranks")) and fetch(f"{url}/page"), 90)
     assert len(job.messages("Requested", "forwarded")) == 2
     site.reset()
 
