@@ -94,7 +94,7 @@ PROMISES = {
         "workers/agent/ranks/test_execs.py::test_nothing_outlives_a_command_its_client_or_the_job",
     ],
     "Ray, other jobs and a node's services, from `keepstep port-forward`": [
-        "cluster/security/test_port_forward.py::test_only_its_project_reaches_a_job_and_only_its_own_ports",
+        "cluster/security/test_isolation.py::test_only_its_project_reaches_a_job_and_only_its_own_ports",
         "workers/agent/ranks/test_port_forwarding.py::test_a_stranger_that_takes_the_port_after_the_check_gets_no_data",
     ],
     "Nodes that unpack uploaded code": [

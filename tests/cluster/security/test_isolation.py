@@ -10,6 +10,7 @@ import ssl
 import subprocess
 import tempfile
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import psutil
@@ -18,6 +19,7 @@ import pytest
 from keepstep.system.cgroups import memory_folder
 from tests.api.old_uploads import write_upload
 from tests.cluster.conftest import KEEPSTEP, SCRIPTS, Job, Server, agent_of, kill, running_for_users, wait_for
+from tests.cluster.forwarding import fetch, forwarding, free_port, serve_files, variables_of
 from tests.users import needs_root
 from workers.system import memory_limits, process_limits
 
@@ -170,6 +172,33 @@ def test_a_new_member_gets_the_outputs_of_a_root_job_but_no_shell_in_it(site: Se
     reader.let_finish()
     assert reader.wait()["state"] == "SUCCEEDED"
     assert reader.log(0).split() == ["0", str(uid_of(site, "grown"))]
+
+
+def test_only_its_project_reaches_a_job_and_only_its_own_ports(site: Server, tmp_path: Path) -> None:
+    pat = variables_of(site, site.add_submitter("pat", "vision"))
+    job = serve_files(site, port := free_port())
+    with forwarding(job, port, pat, tmp_path / "errors") as url, ThreadPoolExecutor(12) as pool:
+        assert fetch(f"{url}/page") == (job.home / "work/page").read_bytes()  # a secret, which must not be masked
+        assert set(pool.map(fetch, [f"{url}/large"] * 12)) == {(job.home / "work/large").read_bytes()}
+    text = f"user pat forwarded port {port} beside rank 0"
+    assert job.messages("Requested") == [text]
+    assert [entry["detail"] for entry in site.get("/audit")["items"] if (entry["action"], entry["user"]) == ("JobExec", "pat")] == [text]
+
+    agent = agent_of(job.pid(0))
+    agent_ports = {one.laddr.port for one in agent.net_connections("tcp") if one.status == psutil.CONN_LISTEN}
+    assert len(agent_ports) >= 2  # for Ray, and for other agents
+    for foreign in (site.http.base_url.port, *agent_ports):
+        with forwarding(job, foreign, pat, errors := tmp_path / f"errors-{foreign}") as url:
+            assert fetch(url) is None
+        assert "a process outside the job" in errors.read_text()
+
+    viewer = site.post("/users", {"name": "val", "role": "viewer", "projects": ["vision"]}).json()["token"]
+    for token, status in ((viewer, 403), (site.add_submitter("sam", "speech"), 404)):
+        command = [KEEPSTEP, "port-forward", job.id, f"0:{port}", "--json"]
+        refused = subprocess.run(command, env=variables_of(site, token), capture_output=True, timeout=60, check=False)
+        assert json.loads(refused.stderr)["status"] == status
+    site.post(f"/jobs/{job.id}/cancel", {"force": True})
+    job.wait()
 
 
 def test_memory_is_limited(site: Server) -> None:
