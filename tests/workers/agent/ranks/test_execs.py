@@ -3,16 +3,20 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import os
 import shutil
 import signal
+import socket
 import uuid
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 
+from keepstep.common.network.tunnel import Tunnel
 from keepstep.common.validation.secret_masking import EchoStreamMasker, SecretMask
 from keepstep.system.process_tree import read_process_state
 from tests.workers.local_agents import SCRIPT, Led, led, led_spec
@@ -170,3 +174,23 @@ def test_ranks_at_the_same_place_have_equal_stacks(tmp_path: Path) -> None:
 def test_a_terminal_shows_keys_at_once_but_no_secret(typed: str, shown: list[str]) -> None:
     stream = EchoStreamMasker(SecretMask([SECRET]))
     assert [*(stream.feed(key.encode()).decode() for key in typed), stream.end().decode()] == shown
+
+
+def test_a_tunnel_reaches_the_port_of_a_command_until_its_rank_leaves_the_node(tmp_path: Path) -> None:
+    greets = "import socket; s = socket.create_server(('127.0.0.1', 0)); print(s.getsockname()[1], '.'); s.accept()[0].send(b'hello')"
+
+    async def check(group: Led, agent: Agent) -> None:
+        (port,) = await Command(agent, "python", "-uc", greets).pids()
+        agent.parts.execs.open(ExecOrder("tunnel", 1, (), None, port=port))
+        tunnel, (ours, accepted) = Tunnel(), socket.socketpair()
+        with ours:
+            tunnel.forward(accepted)
+            await agent.write_exec("tunnel", ExecInput(0, await tunnel.take(100, 0)))
+            numbers = itertools.count()
+            while not (frames := (await agent.read_exec("tunnel", next(numbers))).stdout):
+                pass
+        assert b"hello" in frames
+        with patch.object(type(agent.context), "all_ranks", (0,)), pytest.raises(ValueError, match="has moved"):
+            await agent.read_exec("tunnel", next(numbers))
+
+    beside_ranks(tmp_path, check)
