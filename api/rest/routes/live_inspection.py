@@ -6,7 +6,7 @@ from base64 import b64decode, b64encode
 from typing import Annotated
 
 from fastapi import APIRouter, Path, Query
-from pydantic import AfterValidator, Field
+from pydantic import AfterValidator, Field, model_validator
 
 from api.http import threads
 from api.http.body import RequestBody
@@ -28,8 +28,6 @@ ExecId = Annotated[
     str, Path(min_length=1, max_length=100, description="Id of the command, 1 to 100 characters.")
 ]
 COMMAND_BYTES = 16 * 1024
-# They mostly wait; more would use up the calls to Ray that the control loop needs too.
-_OUTPUT = threads.Lane("exec-output", "server")
 
 
 def _validate_command(command: list[str]) -> list[str]:
@@ -81,6 +79,21 @@ class ExecRequest(RequestBody):
     terminal: TerminalRequest | None = Field(
         None, description="{rows, columns, term}: give the command a terminal; null: pipes."
     )
+    port: int | None = Field(
+        None,
+        ge=1,
+        le=65535,
+        description=(
+            "1 to 65535: run no command, but open a tunnel to this port of the job. "
+            "Only `keepstep port-forward` knows the format of its input and output."
+        ),
+    )
+
+    @model_validator(mode="after")
+    def _refuse_port_with_command(self) -> ExecRequest:
+        if self.port and (self.command or self.terminal):
+            raise make_spec_error("runs no command; leave out `command` and `terminal`", "port")
+        return self
 
 
 class InputRequest(RequestBody):
@@ -144,7 +157,7 @@ def open_exec(
     asked: ExecRequest,
 ) -> schemas.Exec:
     job, exec_id = use_cases.inspection.open(
-        ref, asked.rank, asked.command, _to_terminal(asked.terminal)
+        ref, asked.rank, asked.command, _to_terminal(asked.terminal), asked.port
     )
     return schemas.Exec(id=exec_id, job_id=job.id)
 
@@ -191,9 +204,12 @@ async def read_exec(
 ) -> schemas.ExecOutput:
     """Waits up to a second for the next piece of output, which may be empty.
 
-    Secrets are masked as in logs.
+    Secrets are masked as in logs, except in the tunnel to a port.
     """
-    output = await _OUTPUT.run(use_cases.inspection.read, ref, exec_id, number)
+    # More threads would use up the calls to Ray that the control loop needs too. Reads of commands
+    # mostly wait, so tunnels must not queue behind them.
+    lane = threads.Lane("tunnel-output" if exec_id.endswith("-port") else "exec-output", "server")
+    output = await lane.run(use_cases.inspection.read, ref, exec_id, number)
     return schemas.ExecOutput(
         stdout=b64encode(output.stdout).decode(),
         stderr=b64encode(output.stderr).decode(),

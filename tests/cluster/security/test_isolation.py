@@ -10,6 +10,7 @@ import ssl
 import subprocess
 import tempfile
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import psutil
@@ -19,14 +20,28 @@ from keepstep.client import Client
 from keepstep.system.cgroups import memory_folder
 from tests.api.old_uploads import write_upload
 from tests.cluster.conftest import KEEPSTEP, SCRIPTS, Job, Server, agent_of, kill, running_for_users, wait_for
+from tests.cluster.forwarding import fetch, forwarding, free_port, serve_files, variables_of
 from tests.users import needs_root
-from workers.system import memory_limits
+from workers.system import memory_limits, process_limits
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow, needs_root]
 SECRET = "the-secret-of-project-vision"
 OF_ROOT = "a-login-of-the-node"
 SHOWS_VARIABLES = "import json, os; open('variables-' + os.environ['RANK'], 'w').write(json.dumps(dict(os.environ)))\n"
 SMALL = {"framework": "plain", "checkpoint": {}, "resources": {"nodes": 1, "cpus_per_node": 0.25}}
+FORK_BOMB = """
+import os, time
+while not os.path.exists("enough"):
+    time.sleep(0.1)
+os.nice(19)
+while True:
+    try:
+        os.fork()
+    except BlockingIOError:
+        if "GIVES_UP" in os.environ:
+            raise
+        time.sleep(1)
+"""
 SHOWS_USER = """
 import getpass, os
 print(os.getuid(), getpass.getuser(), os.access(os.environ["FILE"], os.R_OK), os.access(os.environ["HOME"], os.W_OK))
@@ -160,6 +175,33 @@ def test_a_new_member_gets_the_outputs_of_a_root_job_but_no_shell_in_it(site: Se
     assert reader.log(0).split() == ["0", str(uid_of(site, "grown"))]
 
 
+def test_only_its_project_reaches_a_job_and_only_its_own_ports(site: Server, tmp_path: Path) -> None:
+    pat = variables_of(site, site.add_submitter("pat", "vision"))
+    job = serve_files(site, port := free_port())
+    with forwarding(job, port, pat, tmp_path / "errors") as url, ThreadPoolExecutor(12) as pool:
+        assert fetch(f"{url}/page") == (job.home / "work/page").read_bytes()  # a secret, which must not be masked
+        assert set(pool.map(fetch, [f"{url}/large"] * 12)) == {(job.home / "work/large").read_bytes()}
+    text = f"user pat forwarded port {port} beside rank 0"
+    assert job.messages("Requested") == [text]
+    assert [entry["detail"] for entry in site.get("/audit")["items"] if (entry["action"], entry["user"]) == ("JobExec", "pat")] == [text]
+
+    agent = agent_of(job.pid(0))
+    agent_ports = {one.laddr.port for one in agent.net_connections("tcp") if one.status == psutil.CONN_LISTEN}
+    assert len(agent_ports) >= 2  # for Ray, and for other agents
+    for foreign in (site.http.base_url.port, *agent_ports):
+        with forwarding(job, foreign, pat, errors := tmp_path / f"errors-{foreign}") as url:
+            assert fetch(url) is None
+        assert "a process outside the job" in errors.read_text()
+
+    viewer = site.post("/users", {"name": "val", "role": "viewer", "projects": ["vision"]}).json()["token"]
+    for token, status in ((viewer, 403), (site.add_submitter("sam", "speech"), 404)):
+        command = [KEEPSTEP, "port-forward", job.id, f"0:{port}", "--json"]
+        refused = subprocess.run(command, env=variables_of(site, token), capture_output=True, timeout=60, check=False)
+        assert json.loads(refused.stderr)["status"] == status
+    site.post(f"/jobs/{job.id}/cancel", {"force": True})
+    job.wait()
+
+
 def test_memory_is_limited(site: Server) -> None:
     if problem := memory_limits.find_cgroup_problem():
         pytest.skip(problem)
@@ -169,6 +211,24 @@ def test_memory_is_limited(site: Server) -> None:
     )  # fmt: skip
     ended = job.wait()
     assert (ended["state"], "512 MiB" in ended["message"], "memory_gb" in ended["message"]) == ("FAILED", True, True), ended["message"]
+
+
+@pytest.mark.parametrize("ending", ["CANCELLED", pytest.param("FAILED", marks=pytest.mark.exhaustive)])
+def test_a_fork_bomb_stops_at_its_limit_and_the_job_says_so(site: Server, ending: str) -> None:
+    if problem := memory_limits.find_cgroup_problem():
+        pytest.skip(problem)
+    env = {"GIVES_UP": "1"} if ending == "FAILED" else {}
+    job = site.submit({"train.py": FORK_BOMB}, project="speech", env=env, restart={"max_user_errors": 0}, **SMALL)
+    cgroup = process_limits.find_process_cgroup(memory_folder(job.pid(0)))
+    assert int((cgroup / "pids.max").read_text()) > 1000
+    (cgroup / "pids.max").write_text(str(int((cgroup / "pids.current").read_text()) + 20))  # to spare this machine
+    job.let_finish()
+    wait_for("the notice", lambda: job.messages("Notice", "processes and threads"))
+    if ending == "CANCELLED":
+        site.post(f"/jobs/{job.id}/cancel", {"grace_s": 1}).raise_for_status()
+    assert (job.wait()["state"], job.get()["attempt"]) == (ending, 1)
+    assert_nothing_left(job)
+    assert not cgroup.exists()
 
 
 def test_a_job_never_runs_as_another_user_than_its_projects(site: Server) -> None:
