@@ -113,7 +113,7 @@ def test_a_night_with_a_kill_and_a_server_restart(server: Server) -> None:
         expect(page.get_by_role("dialog")).to_contain_text("saves the newest snapshot")
         page.keyboard.press("Enter")
         expect(page.get_by_role("dialog")).to_be_hidden()
-        assert "Requested" not in job.reasons(), "Enter picks the safe choice"
+        assert job.reasons().count("Requested") == 1, "Enter picks the safe choice, so the drill stays the only request"
         act(page, "Cancel", "Cancel the job")
         expect(main).to_contain_text("Cancelled at step")
         job.assert_nothing_left()

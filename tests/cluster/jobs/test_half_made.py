@@ -87,7 +87,7 @@ def interrupt(server: Server, relay: Relay, folder: Path, disturb: Callable[[Job
     disturb(job, next(one.pid for one in psutil.net_connections("tcp") if one.laddr.port == port and one.pid), relay.go.set)
     ended = job.wait(180)
     assert ended["state"] == "SUCCEEDED", ended["message"]
-    assert server.log_tail(job, 0) == f"{hashlib.sha256(data).hexdigest()} ['begun', 'ended']\n"
+    assert job.log(0) == f"{hashlib.sha256(data).hexdigest()} ['begun', 'ended']\n"
 
 
 def test_kills_and_a_full_disk_in_a_build_and_in_a_copy(relay: Relay, small_disk: Path, tmp_path: Path) -> None:

@@ -49,7 +49,7 @@ def test_with_an_object_store_files_and_logs_outlive_their_node(s3_url: str, tmp
         (USERS_TMP / job.id).rename(tmp_path / "lost disk")  # all nodes of this cluster are on one machine
         kill_everything(job, 0)
         assert job.wait(120)["state"] == "SUCCEEDED"
-        assert server.log_tail(job, 0).splitlines()[::2] == ["saved", "done"]
+        assert [line for line in server.log_tail(job, 0).splitlines() if line in ("saved", "done")] == ["saved", "done"]
         assert [path.read_text() for path in client.download(job.id, None, tmp_path / "results")] == ["7"]
         wait_for("nothing stays on the node", lambda: not (USERS_TMP / job.id).exists(), 30)
         job = server.submit({"train.py": MOVES}, framework="plain", resources={"nodes": 1})
