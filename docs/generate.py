@@ -1,4 +1,4 @@
-"""Fills the generated parts of docs/reference from the job spec, the enums, the commands and OpenAPI. Run it with `make reference`."""
+"""Fills the generated parts of docs/reference from the job spec, the enums, the commands and the patches. Run it with `make reference`."""
 
 from __future__ import annotations
 
@@ -9,13 +9,10 @@ from collections.abc import Iterable, Iterator, Sequence
 from enum import Enum
 from itertools import groupby
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any, get_args
 
 from typer.main import get_command
 
-from api.rest.docs import build_openapi
-from api.server.app import create_app
 from keepstep.cli.main import SECTIONS, add_server_commands, app
 from keepstep.patches import list_patches
 from keepstep.protocol.reasons import WARNINGS, EventReason, Reason, WarningScope
@@ -23,7 +20,6 @@ from orchestrator.jobs.model.states import JobState
 from orchestrator.jobs.rules.lifecycle.allowed_requests import TABLE, EffectiveState, VerbEffect
 from orchestrator.jobs.spec.job_spec import JobSpec
 from orchestrator.jobs.spec.sections import SpecSection, public_fields
-from workers.system.clock import SteadyClock
 
 MARKED = re.compile(r"<!-- generated: (.+?) -->\n.*?<!-- end -->", re.DOTALL)
 DOUBTS = {
@@ -108,48 +104,6 @@ def command(name: str, found: Any) -> Blocks:
         yield from command(f"{name} {below}", each)
 
 
-def rest_api() -> Blocks:
-    # The document needs no database.
-    control: Any = SimpleNamespace(clock=SteadyClock(), store=SimpleNamespace(audit=None), services=SimpleNamespace(users=None))
-    document = build_openapi(create_app(control, "no token"))
-    yield "## Calls"
-    for path, calls in document["paths"].items():
-        for method, call in calls.items():
-            yield from rest_call(f"{method.upper()} {path}", call)
-    yield "## Objects"
-    for name, schema in sorted(document["components"]["schemas"].items()):
-        yield f"### {name}"
-        yield from paragraphs(schema.get("description"))
-        yield ", ".join(f"`{value}`" for value in schema.get("enum", ()))
-        fields = schema.get("properties", {}).items()
-        yield table(["field", "type", "meaning"], [(f"`{field}`", type_of(of), prose(of.get("description"))) for field, of in fields])
-
-
-def rest_call(route: str, call: dict[str, Any]) -> Blocks:
-    yield from (f"### {call['summary']}", f"`{route}`", *paragraphs(call.get("description")))
-    rows = [(f"`{each['name']}` ({each['in']})", type_of(each["schema"]), each) for each in call.get("parameters", ())]
-    rows += [("body", content_of(body), body)] if (body := call.get("requestBody")) else []
-    rows += [(f"answer {status}", content_of(answer), answer) for status, answer in call["responses"].items() if status < "300"]
-    texts = [(part, kind, prose(of.get("description")).removeprefix("Successful Response")) for part, kind, of in rows]
-    yield table(["part", "type", "meaning"], texts)
-
-
-def content_of(message: dict[str, Any]) -> str:
-    content = message.get("content", {}).items()
-    return " or ".join(type_of(of.get("schema", {})) if media == "application/json" else f"`{media}`" for media, of in content)
-
-
-def type_of(schema: dict[str, Any]) -> str:
-    if "$ref" in schema:
-        name = schema["$ref"].rpartition("/")[2]
-        return f"[`{name}`](#{name.lower()})"
-    if choices := schema.get("anyOf") or schema.get("oneOf"):
-        return " or ".join(map(type_of, choices))
-    if values := schema.get("enum") or ("const" in schema and [schema["const"]]):
-        return " or ".join(f"`{value}`" for value in values)
-    return f"list of {type_of(schema['items'])}" if schema.get("items") else schema.get("type", "any")
-
-
 def patches() -> Blocks:
     for library, found in groupby(list_patches(), lambda patch: patch.name.partition(".")[0]):
         rows = []
@@ -166,7 +120,6 @@ PARTS = {
     "requests": requests,
     "events": lambda: members(EventReason, "event"),
     "commands": commands,
-    "REST API": rest_api,
     "patches": patches,
 }
 

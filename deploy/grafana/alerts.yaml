@@ -42,7 +42,7 @@ groups:
           description: >-
             Running jobs keep training, but requests get 503, and jobs that lose a node wait. Check that the database runs, and that its disk
             has room. server.log has the error. KeepStep continues by itself when the database answers.
-          runbook: docs/explanation/outages.md
+          runbook: docs/recovery.md#when-the-server-or-rays-head-fails
 
       - alert: KeepStepJobsUnreachable
         expr: max by (job) (keepstep_jobs_unreachable) > 0
@@ -54,7 +54,7 @@ groups:
           description: >-
             They may still be training, so KeepStep doesn't start them again. Open /readyz: it says whether Ray answers. If it doesn't, repair
             or restart the Ray cluster. If it does, `keepstep status` names these jobs. Give them up with `keepstep cancel`.
-          runbook: docs/explanation/outages.md#when-a-job-is-unreachable
+          runbook: docs/recovery.md#when-the-server-or-rays-head-fails
 
       - alert: KeepStepControlLoopErrors
         expr: sum by (job) (increase(keepstep_reconciler_errors_total[10m])) > 0
@@ -65,7 +65,7 @@ groups:
           summary: The control loop of {{ $labels.job }} keeps failing at something.
           description: >-
             KeepStep leaves the affected job alone and manages the others. Lines with the level ERROR in server.log name the job.
-          runbook: docs/explanation/outages.md
+          runbook: docs/recovery.md#when-the-server-or-rays-head-fails
 
       - alert: KeepStepInfrastructureFailures
         expr: sum by (job) (increase(keepstep_failures_total{class="infrastructure"}[1h])) >= 3
@@ -77,7 +77,7 @@ groups:
           description: >-
             KeepStep restarts the jobs, but a job pauses if it gains no step. `keepstep ls` shows which jobs restart most, and
             `keepstep incidents JOB --json` names the node (blamed_node). If they share a node, run `keepstep node drain`.
-          runbook: docs/explanation/outages.md
+          runbook: docs/recovery.md#when-the-server-or-rays-head-fails
 
       - alert: KeepStepJobsWaiting
         expr: >-
@@ -151,4 +151,4 @@ groups:
           description: >-
             A job has trained for three hours without a checkpoint. If it loses all its nodes, it repeats that work.
             `keepstep events JOB` shows whether checkpoints fail. Check the storage and the job's checkpoint interval.
-          runbook: docs/explanation/outages.md
+          runbook: docs/recovery.md#when-the-server-or-rays-head-fails

@@ -400,7 +400,7 @@ def _check_memory(measured: Measurements) -> Check:
 def _count_state_copies(spec: Spec) -> int:
     """Return how many times a node keeps its part of a large, sharded state in memory, at most.
 
-    See "Memory for snapshots" in docs/explanation/checkpoints.md.
+    See "Memory for snapshots" in docs/recovery.md.
     """
     nodes = spec["resources"]["nodes"]
     snapshots = 2 if spec["checkpoint"]["snapshot_every_steps"] == "auto" else 3

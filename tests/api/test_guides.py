@@ -69,8 +69,8 @@ def test_the_paths_in_the_pages_for_maintainers_exist(page: str) -> None:
     assert missing == set()
 
 
-def test_the_first_page_stays_short() -> None:
-    assert len((ROOT / "docs" / "tutorial" / "first-job.md").read_text().splitlines()) <= 150
+def test_the_readme_stays_short() -> None:
+    assert len((ROOT / "README.md").read_text().split()) <= 800
 
 
 def test_methods_of_the_client() -> None:

@@ -1,4 +1,4 @@
 """Samples a step's state, and compares a repeated step with its first run.
 
-Start at ``sketch``. See docs/explanation/verification.md.
+Start at ``sketch``. See docs/recovery.md.
 """
