@@ -24,16 +24,16 @@ pytestmark = [
     pytest.mark.skipif(not (shutil.which("curl") and shutil.which("zip")), reason="needs curl and zip"),
 ]
 STEPS = 30
-KILL_STEP = 15
+FAULT_STEP = 15
 NEXT_BATCH = "        rows = next(batches)\n"
-AWAIT_KILL = f"""\
-        if run.steps == {KILL_STEP} and os.environ["KEEPSTEP_GENERATION"] == "0":
+AWAIT_FAULT = f"""\
+        if run.steps == {FAULT_STEP} and os.environ["KEEPSTEP_GENERATION"] == "0":
             __import__("time").sleep(600)
 """
 
 
 def copy_example(folder: Path) -> None:
-    """The copy makes fewer steps, learns the guide's text, and cannot finish before the kill."""
+    """The copy makes fewer steps, learns the guide's text, and cannot finish before the fault."""
     shutil.copytree(EXAMPLES / "char_lm", folder)
     (folder / "my.txt").write_text(GUIDE)
     spec = yaml.safe_load((folder / "job.yaml").read_text())
@@ -42,7 +42,7 @@ def copy_example(folder: Path) -> None:
     spec["checkpoint"]["every_steps"] = 10
     (folder / "job.yaml").write_text(yaml.safe_dump(spec))
     before, after = (folder / "train.py").read_text().split(NEXT_BATCH)
-    (folder / "train.py").write_text(before + AWAIT_KILL + NEXT_BATCH + after)
+    (folder / "train.py").write_text(before + AWAIT_FAULT + NEXT_BATCH + after)
 
 
 def hash_weights(file: Path) -> str:
@@ -51,14 +51,14 @@ def hash_weights(file: Path) -> str:
     return hashlib.sha256(b"".join(tensor.numpy().tobytes() for tensor in torch.load(file).values())).hexdigest()
 
 
-def test_the_example_survives_a_kill_and_its_model_comes_home(server: Server, tmp_path: Path) -> None:
+def test_the_example_survives_a_gpu_fault_and_its_model_comes_home(server: Server, tmp_path: Path) -> None:
     folder = tmp_path / "examples/char_lm"
     copy_example(folder)
     (tmp_path / ".local/state").mkdir(parents=True)
     (tmp_path / ".local/state/keepstep").symlink_to(server.state_dir)
     *variables, pack = SETUP.replace(":8765", f":{server.http.base_url.port}").splitlines()
     submit, follow, download = THREE_CALLS.splitlines()
-    get_job, kill, list_incidents, download_checkpoint, cancel = OTHER_CALLS
+    get_job, fail_gpu, list_incidents, download_checkpoint, cancel = OTHER_CALLS
 
     def shell(*lines: str, cwd: Path = folder) -> str:
         env = {"HOME": str(tmp_path), "PATH": os.environ["PATH"]}
@@ -70,9 +70,9 @@ def test_the_example_survives_a_kill_and_its_model_comes_home(server: Server, tm
     job = Job(server, json.loads(shell(submit))["id"])
     with ThreadPoolExecutor() as terminal:
         following = terminal.submit(shell, follow, download)
-        job.wait_step(KILL_STEP, 200)
+        job.wait_step(FAULT_STEP, 200)
         job.wait_state("RUNNING")
-        assert "message" in json.loads(shell(kill))
+        assert "message" in json.loads(shell(fail_gpu))
         log = following.result()
 
     shell("tar xf model.tar")
@@ -84,7 +84,7 @@ def test_the_example_survives_a_kill_and_its_model_comes_home(server: Server, tm
     assert json.loads((folder / "model/config.json").read_text())["alphabet"] == sorted(set(GUIDE.encode()))
     assert json.loads(shell(get_job))["state"] == "SUCCEEDED"
     (incident,) = json.loads(shell(list_incidents))["items"]
-    assert (incident["drill"], incident["blamed_rank"]) == ("kill", 1)
+    assert (incident["drill"], incident["cause"]) == ("gpu", "hardware")
     assert incident["lost_steps"] <= ROUND_STEPS
     shell(download_checkpoint)
     assert tarfile.is_tarfile(folder / f"{job.id}-step-{job.get()['checkpoint_step']}.tar")
