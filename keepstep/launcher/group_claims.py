@@ -47,18 +47,25 @@ def _create_group(c10d: ModuleType, create: Callable[..., Any], *args: Any, **op
     is_launched = os.environ.get(RANK_PID_VARIABLE) != str(os.getpid())
     if config.shm and is_launched and size > 1 and not c10d.is_initialized():
         if config.position.local_world_size > 1:
-            _claim(config, config.shm, rank, size, _ONE_PER_NODE)
+            _claim_before_training(partial(_claim, config, config.shm, rank, size, _ONE_PER_NODE))
         elif config.position.world_size > 1:
-            _claim_at_first_update(config, rank, size)
+            folder = find_record(config, "groups")
+            _claim_before_training(partial(_claim, config, folder, rank, size, _ONE_PER_JOB))
     return create(*args, **options)
 
 
-def _claim_at_first_update(config: RankConfig, rank: int, size: int) -> None:
-    """Claim the rank in shared storage. A group for each node may only be preparing data."""
+def _claim_before_training(claim: Callable[[], None]) -> None:
+    """Claim when an optimizer is built or used. Other groups may only serve or prepare data."""
     import torch
-    from torch.optim.optimizer import register_optimizer_step_pre_hook
+    from torch.optim.optimizer import Optimizer, register_optimizer_step_pre_hook
 
-    claim = cache(partial(_claim, config, find_record(config, "groups"), rank, size, _ONE_PER_JOB))
+    claim = cache(claim)
+
+    def add_group(add: Callable[..., None], *args: Any, **options: Any) -> None:
+        claim()
+        add(*args, **options)
+
+    GROUP_CLAIMS.wrap(Optimizer, add_param_group=add_group)
     register_optimizer_step_pre_hook(lambda *_: None if torch.compiler.is_compiling() else claim())
 
 

@@ -97,7 +97,7 @@ class GitCommit(TypedDict):
     """null if HEAD was detached."""
     changed: bool
     """true if a tracked file in the uploaded folder differed from the commit, or if the upload has
-    an untracked file.
+    an untracked file. Edits inside a submodule don't count.
     """
 
 

@@ -13,7 +13,6 @@ from functools import cache
 from typing import TYPE_CHECKING, Any
 
 LIBRARY_VARIABLE = "KEEPSTEP_XXHASH"
-_SYSTEM_LIBRARY = "libxxhash.so.0"
 
 
 def export_library() -> None:
@@ -25,13 +24,9 @@ def export_library() -> None:
 
 @cache
 def _load_library() -> ctypes.CDLL:
-    """Raises OSError if this interpreter can load neither the job's library nor the machine's."""
-    try:
-        library = ctypes.CDLL(os.environ[LIBRARY_VARIABLE])
-        library.XXH3_createState.restype = ctypes.c_void_p
-    except (KeyError, OSError, AttributeError):
-        library = ctypes.CDLL(_SYSTEM_LIBRARY)
-        library.XXH3_createState.restype = ctypes.c_void_p
+    """Raises OSError or AttributeError if this interpreter cannot use the job's library."""
+    library = ctypes.CDLL(os.environ.get(LIBRARY_VARIABLE, "libxxhash.so.0"))
+    library.XXH3_createState.restype = ctypes.c_void_p
     library.XXH3_64bits_digest.restype = ctypes.c_uint64
     return library
 

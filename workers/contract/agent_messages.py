@@ -213,7 +213,14 @@ class ScriptCheckpointStatus:
     path: str = ""  # from which the ranks have started
     # Of that one, if it is the newest, and a next start could try an older one.
     fingerprint: str | None = None
+    number: int | None = None  # in its name
     has_newer: bool = False  # since then, the script has saved one, and has trained on
+    newer_number: int | None = None
+
+    @property
+    def has_advanced(self) -> bool:
+        """Whether the names show that the script went on. One that starts over repeats a number."""
+        return self.number is not None and (self.newer_number or 0) > self.number
 
 
 @dataclass(frozen=True)

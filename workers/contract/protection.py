@@ -36,9 +36,9 @@ class Rollback:
 
 @dataclass(frozen=True)
 class Rehearsal:
-    """Without a ``verdict``, ``generation`` is the one to kill. Then it is the one that resumed."""
+    """A verdict without a kill says why there has been none."""
 
-    generation: int
+    killed_generation: int | None
     verdict: Verification | None = None
     message: Annotated[str, ValueLimits(2000)] = ""
 
@@ -55,8 +55,8 @@ class ProtectionState:
     rollbacks: Annotated[tuple[Rollback, ...], ValueLimits(KEPT_ROLLBACKS)] = ()  # oldest first
     # The last ones before alarms, for retention.
     good_steps: Annotated[tuple[int, ...], ValueLimits(10)] = ()
-    has_resumed: bool = False  # a restart has worked, as far as KeepStep can tell
-    rehearsal: Rehearsal | None = None  # None until the kill
+    has_resumed: bool = False  # there is evidence that a restart has worked
+    rehearsal: Rehearsal | None = None  # None until the kill or a verdict
 
     @property
     def is_known(self) -> bool:

@@ -19,7 +19,6 @@ from workers.system.memory_budget import MemoryBudget
 MAX_DEPTH = 100
 # A folder with one of these inside is a Python environment or a cache. See bford.info/cachedir.
 CACHE_MARKS = ("pyvenv.cfg", "conda-meta", "CACHEDIR.TAG")
-CACHE_NAMES = ("__pycache__", ".cache")
 FolderT = TypeVar("FolderT", bound=LocalFolder | RemoteFolder)
 TickCallback = Callable[[], None]  # called after each piece of work; it raises to cancel the rest
 
@@ -79,7 +78,7 @@ def _walk_entry(
 def _is_cache(root: LocalFolder, path: str) -> bool:
     with contextlib.suppress(OSError):  # the walk reports a folder that it cannot enter
         has_mark = any(root.child(path).stat(mark) for mark in CACHE_MARKS)
-        return has_mark or path.rpartition("/")[2] in CACHE_NAMES
+        return has_mark or path.rpartition("/")[2] == "__pycache__"
     return False
 
 

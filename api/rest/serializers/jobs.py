@@ -26,7 +26,6 @@ from orchestrator.jobs.rules.insights.work_at_risk import (
     estimate_work_at_risk,
 )
 from orchestrator.jobs.rules.lifecycle.lost_attempts import count_budget_use
-from orchestrator.jobs.rules.lifecycle.stopping import advise_near_time_limit
 from orchestrator.jobs.rules.submission.spec_defaults import chosen_values
 from orchestrator.jobs.spec.job_spec import JobSpec, dump_redacted_spec
 from orchestrator.scheduling.model.outcomes import JobPlacement, WaitExplanation
@@ -86,7 +85,7 @@ def serialize_job(
         checkpoint_progress=_serialize_progress(job),
         rank_loss=rank_loss and copy_fields(schemas.Loss, rank_loss),
         node_loss=node_loss and copy_fields(schemas.Loss, node_loss),
-        next_step=advise_after_failure(job) or advise_near_time_limit(job, now),
+        next_step=advise_after_failure(job),
         estimated_end_at=estimated_end(job, now),
         chosen=chosen_values(job.spec, job.chosen),
         caveat=job.spec.caveat,

@@ -2,10 +2,9 @@
 
 It copies nothing else, not even the commit's tree, which names files that the user has left out.
 Without a tree, `git status`, `git diff` and `git describe --dirty` would crash. So a replacement
-ref gives the commit a stand-in. That is empty if the user's tree is clean. Otherwise it has one
-empty file that the job lacks, so these commands report a change.
+ref gives the commit an empty one, and these commands report no change.
 
-The formats are in gitrepository-layout(5) and gitformat-index(5).
+The formats are in gitrepository-layout(5).
 """
 
 from __future__ import annotations
@@ -13,7 +12,6 @@ from __future__ import annotations
 import hashlib
 import json
 import os
-import struct
 import zlib
 from collections.abc import Iterable
 from pathlib import Path, PurePosixPath
@@ -21,7 +19,6 @@ from pathlib import Path, PurePosixPath
 from keepstep.client.submission.ignore_rules import comparable_path, run_git
 
 COMMIT_RECORD = ".git/keepstep.json"  # a ``schemas.GitCommit``, for the server
-CHANGE_MARKER = b"changes-before-submit"
 # The job's index lists none of its files, so `git status` would call them all untracked.
 CONFIG = "[status]\n\tshowUntrackedFiles = no\n"
 SHA256_CONFIG = "[core]\n\trepositoryformatversion = 1\n[extensions]\n\tobjectformat = sha256\n"
@@ -44,18 +41,6 @@ class _ShallowRepository:
         name = hashlib.new(self._algorithm, data).hexdigest()
         self.files[f".git/objects/{name[:2]}/{name[2:]}"] = zlib.compress(data)
         return name
-
-    def add_stand_in_tree(self, is_dirty: bool) -> str:
-        """Add the tree that replaces the commit's, with an index that matches. Return its id."""
-        if not is_dirty:
-            return self.add_object("tree", b"")
-        blob = bytes.fromhex(self.add_object("blob", b""))
-        # Of the file's status, an entry needs only the mode. NULs pad it to a multiple of 8 bytes.
-        entry = struct.pack(f">24xI12x{len(blob)}sH", 0o100644, blob, len(CHANGE_MARKER))
-        entry += CHANGE_MARKER
-        index = struct.pack(">4sII", b"DIRC", 2, 1) + entry + bytes(8 - len(entry) % 8)
-        self.files[".git/index"] = index + hashlib.new(self._algorithm, index).digest()
-        return self.add_object("tree", b"100644 " + CHANGE_MARKER + b"\0" + blob)
 
 
 def build_git_files(folder: Path, uploaded: Iterable[str]) -> dict[str, bytes]:
@@ -88,15 +73,14 @@ def _copy_commit(folder: Path, uploaded: Iterable[str]) -> dict[str, bytes]:
     if not is_detached:
         refs += b"%s %s\n" % (commit.encode(), branch)
 
-    is_dirty = _has_modified_files(folder)
     tree = content.split()[1].decode()
-    stand_in = repository.add_stand_in_tree(is_dirty)
+    stand_in = repository.add_object("tree", b"")
     if stand_in != tree:
         refs += f"{stand_in} refs/replace/{tree}\n".encode()
     record = {
         "commit": commit,
         "branch": None if is_detached else branch.decode(errors="replace").split("/", 2)[2],
-        "changed": is_dirty or _has_untracked_files(folder, uploaded),
+        "changed": _has_modified_files(folder) or _has_untracked_files(folder, uploaded),
     }
     return repository.files | {
         ".git/HEAD": head if is_detached else b"ref: %s\n" % branch,

@@ -13,7 +13,6 @@ from orchestrator.jobs.model.states import JobState
 from orchestrator.jobs.model.stops import StopCause
 from orchestrator.jobs.rules.insights.failure_advice import advise_after_failure
 from orchestrator.jobs.rules.insights.job_warnings import CURED_BY
-from orchestrator.jobs.rules.lifecycle.stopping import advise_near_time_limit
 
 MAX_EXCERPT_CHARS = 240
 # What ends each wait that KeepStep cannot end itself.
@@ -63,7 +62,6 @@ def find_job_need(job: Job, warnings: Sequence[JobEvent], now: float) -> JobNeed
         or describe_overdue_saves(job)
         or next(filter(None, doubts), None)
         or _describe_spending(job, now)
-        or _describe_time_limit(job, now)
     )
 
 
@@ -128,12 +126,6 @@ def describe_warning(job: Job, warning: JobEvent) -> JobNeed | None:
     if warning.source != CONTROL:  # this goes to chats, where a link could pose as ours
         evidence = quote_job_text(evidence.replace('"', ""))
     return JobNeed(warning.reason, warning.at, what, evidence, remedy)
-
-
-def _describe_time_limit(job: Job, now: float) -> JobNeed | None:
-    remedy = advise_near_time_limit(job, now)
-    what = f"{job.name} is close to its time limit"
-    return JobNeed("time limit", now, what, remedy=remedy) if remedy else None
 
 
 def _describe_spending(job: Job, now: float) -> JobNeed | None:

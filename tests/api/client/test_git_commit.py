@@ -90,12 +90,11 @@ def test_git_answers_as_it_does_at_home(repository: Path, unpack: Unpack, before
     assert [git(work, line) for line in QUESTIONS] == [git(repository / place, line) for line in QUESTIONS]
 
 
-@pytest.mark.parametrize(("edited", "changed", "dirty"), [("new.txt", False, False), ("new.py", True, False), ("train.py", True, True)])
-def test_a_change_is_recorded_and_git_reports_it(repository: Path, unpack: Unpack, edited: str, changed: bool, dirty: bool) -> None:
+@pytest.mark.parametrize(("edited", "changed"), [("new.txt", False), ("new.py", True), ("train.py", True)])
+def test_a_change_is_recorded_and_git_still_answers(repository: Path, unpack: Unpack, edited: str, changed: bool) -> None:
     (repository / edited).write_text("edited")
     assert read_record(repository)["changed"] is changed
-    work = unpack(repository)
-    assert [bool(git(work, line)) for line in ("status --porcelain", "diff", "diff HEAD")] == [dirty] * 3
+    assert git(unpack(repository), "diff HEAD") == ""
 
 
 def test_nothing_else_of_the_repository_is_uploaded(repository: Path, unpack: Unpack) -> None:

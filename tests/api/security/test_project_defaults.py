@@ -31,6 +31,12 @@ def test_the_fields_of_a_job_win(server: Running) -> None:
     assert (spec["timeouts"]["run_hours"], spec["timeouts"]["grace_s"]) == (None, 7)
 
 
+@pytest.mark.parametrize(("gpus", "gpu_type"), [(1, ["H100"]), (0, [])])
+def test_a_default_gpu_type_applies_only_to_jobs_with_gpus(server: Running, gpus: int, gpu_type: list[str]) -> None:
+    set_project(server, defaults={"resources.gpu_type": "H100"}).raise_for_status()
+    assert server.submit(resources={"gpus_per_node": gpus})["spec"]["resources"]["gpu_type"] == gpu_type
+
+
 def test_the_command_line_and_curl_give_the_same_job(server: Running, tmp_path: Path) -> None:
     state = ("--state-dir", str(server.state_dir))
     done = keepstep("project", "set", "default", "--default", "env.LR=1e-4", "--secret", "TOKEN", *state, TOKEN=VALUE)

@@ -22,7 +22,7 @@ sys.exit(any(codes))
 """
 
 
-def rehearse(server: Server, fault: str = "") -> dict[str, Any]:
+def rehearse(server: Server, fault: str) -> dict[str, Any]:
     return server.script("saves_itself", fault, resources={"processes_per_node": 1}, restart=RESUME, rehearse=True).wait()
 
 
@@ -38,11 +38,18 @@ def test_a_rehearsal_stops_a_script_whose_schedule_begins_again(server: Server) 
 
 
 @pytest.mark.exhaustive
-def test_a_right_resume_trains_on_without_a_warning(server: Server) -> None:
-    job = rehearse(server)
+@pytest.mark.parametrize("habit", ["warm_up_one_step_off", "frozen_at_first"])
+def test_a_right_resume_trains_on_without_a_warning(server: Server, habit: str) -> None:
+    job = rehearse(server, habit)
     assert (job["state"], job["restarts"], job["warnings"], job["protection_tested"]) == ("SUCCEEDED", 1, [], True)
     assert "had the same learning rate" in job["rehearsal"]["message"]
     assert job["rehearsal"]["message"] in server.http.get(f"/api/v1/jobs/{job['id']}/logs").text
+
+
+@pytest.mark.exhaustive
+def test_without_steps_a_further_checkpoint_shows_the_resume(server: Server) -> None:
+    job = rehearse(server, "unseen_steps")
+    assert (job["state"], job["restarts"], job["warnings"], job["protection_tested"]) == ("SUCCEEDED", 1, [], True)
 
 
 @pytest.mark.exhaustive
@@ -71,3 +78,8 @@ def test_two_trainings_with_the_same_ranks_are_refused(server: Server, resources
     job = launch(server, **resources).wait()
     assert (job["state"], job["reason"]) == ("FAILED", "UserError")
     assert remedy in job["message"]
+
+
+@pytest.mark.exhaustive
+def test_groups_that_do_not_train_may_have_the_same_ranks(server: Server) -> None:
+    assert launch(server, "only_serves", processes_per_node=2).wait()["state"] == "SUCCEEDED"

@@ -12,6 +12,8 @@ fault = os.environ["FAULT"]
 is_launched = "RANK" in os.environ
 if is_launched:
     torch.distributed.init_process_group("gloo")
+if fault == "only_serves":
+    sys.exit(torch.distributed.barrier())
 if fault == "new_folder":
     os.mkdir("run")
 model = torch.nn.Linear(4, 1)
@@ -26,8 +28,12 @@ if done:
 first = done if fault == "new_schedule" else 0
 for step in range(done, STEPS):
     optimizer.param_groups[0]["lr"] = 0.01 * (1 - (step - first) / STEPS)
+    if fault == "warm_up_one_step_off":
+        optimizer.param_groups[0]["lr"] = 1e-4 * (step + 1 + bool(done))
+    model.weight.requires_grad_(fault != "frozen_at_first" or step >= 10)
     model(torch.ones(4)).square().backward()
-    optimizer.step()
+    if fault != "unseen_steps":
+        optimizer.step()
     time.sleep(0.05)
     if step % 20 == 19 and os.environ.get("RANK", "0") == "0":
         torch.save((model.state_dict(), optimizer.state_dict()), "draft")

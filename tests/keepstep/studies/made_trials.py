@@ -72,7 +72,7 @@ def _make_trial(spec: Spec, given: Figures) -> Trial:
     ledger["verdict"] = {"kind": "communication" if given.communication else "compute", "message": ""}
     kill: Any = {"drill": "rehearsal", "recovery_seconds": given.recovery_s, "last_step": 7}
     incidents = [kill] if spec["trial"] and any(pause <= steps for pause in spec["trial"]["pauses"]) else []
-    verdict = ("differs" if given.fails else given.verdict) if incidents else None
+    verdict = given.verdict if incidents else None
     job["rehearsal"] = {"verdict": verdict, "message": f"It was {verdict}"} if spec["rehearse"] else None
     if given.fails:
         job |= {"state": "FAILED", "reason": "UserError", "message": "out of memory", "message_source": "control", "best_step": 1}

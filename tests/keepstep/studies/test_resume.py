@@ -15,7 +15,6 @@ from tests.keepstep.studies.made_trials import Figures, concluded
         (Figures(verdict="close"), "close"),
         (Figures(verdict="differs"), "differs"),
         (Figures(events=(EventReason.LOOP_STARTS_OVER,)), "differs"),
-        (Figures(fails=True), "differs"),
         (Figures(verdict="unverified"), "unknown"),
         (Figures(fails=True, last_step=1), "unknown"),
         (Figures(last_step=2), "unknown"),

@@ -181,7 +181,7 @@ def test_outputs_that_cannot_be_stored_end_the_attempt(tmp_path: Path, monkeypat
     asyncio.run(run())
 
 
-@pytest.mark.parametrize("name", [".venv/pyvenv.cfg", "env/conda-meta/history", "wheels/CACHEDIR.TAG", "a/__pycache__/b.pyc", ".cache/c"])
+@pytest.mark.parametrize("name", [".venv/pyvenv.cfg", "env/conda-meta/history", "wheels/CACHEDIR.TAG", "a/__pycache__/b.pyc"])
 def test_environments_and_caches_are_no_results(tmp_path: Path, name: str) -> None:
     for path in (name, f"{name.rpartition('/')[0]}/more", "weights"):
         (tmp_path / "work/out" / path).parent.mkdir(parents=True, exist_ok=True)

@@ -27,15 +27,18 @@ class CheckpointWatch:
         self._context = context
         self._ranks = ranks
 
-    async def wait_for_checkpoint(self) -> None:
-        """Return once the script has trained, saved a whole checkpoint, and trained on.
+    async def wait_for_checkpoint(self) -> int | None:
+        """Wait until the script has trained, saved a whole checkpoint, and trained on.
 
-        For a script whose steps we cannot see, any new checkpoint counts.
+        Without visible steps, only a second checkpoint shows that. Return the lowest number in the
+        names of the new ones, or None if they have none.
         """
         started_at = time.monotonic()
         untrained = await self._list_matches()
         has_stepped = False
         step_by_checkpoint: dict[str, int] = {}  # when we first saw it
+        whole: set[str] = set()
+        numbers: set[int | None] = set()
         while True:
             pause_s = PAUSE_SHARE * (time.monotonic() - started_at)
             await asyncio.sleep(min(max(SHORTEST_PAUSE_S, pause_s), LONGEST_PAUSE_S))
@@ -44,24 +47,29 @@ class CheckpointWatch:
             if step and not has_stepped:  # these may hold the state from before the first step
                 untrained |= matches
                 has_stepped = True
-            new = (matches - untrained) | self._list_trainer_checkpoints()
+                numbers.clear()
+            by_trainer = self._list_trainer_checkpoints()  # marked when they are whole
+            new = (matches.keys() - untrained.keys()) | by_trainer
+            numbers |= {matches.get(key) for key in new}
             unchanged = new & step_by_checkpoint.keys()
-            if any(not step or step >= step_by_checkpoint[key] + LATER_STEPS for key in unchanged):
-                return
+            whole |= unchanged
+            is_followed = any(step >= step_by_checkpoint[key] + LATER_STEPS for key in unchanged)
+            if is_followed or (not step and (by_trainer or len(whole) > 1)):
+                return min((number for number in numbers if number is not None), default=None)
             step_by_checkpoint = {key: step_by_checkpoint.get(key, step) for key in new}
 
-    async def _list_matches(self) -> set[str]:
-        """Return the fingerprints of what matches ``restart.resume.when``."""
+    async def _list_matches(self) -> dict[str, int | None]:
+        """Return the numbers of what matches ``restart.resume.when``, by fingerprint."""
         spec = self._context.spec
         if spec.restart.resume is None:
-            return set()
+            return {}
         checkpoints = ScriptCheckpoints(
             self._context.home, spec.restart.resume, not spec.in_container
         )
         with contextlib.suppress(OSError):  # the script has just deleted one, or storage fails
             matches = await run_in_thread(checkpoints.list_newest_first, lambda: None)
-            return {match.fingerprint for match in matches}
-        return set()
+            return {match.fingerprint: match.number for match in matches}
+        return {}
 
     def _list_trainer_checkpoints(self) -> set[str]:
         mark = NodeFiles(self._context.shm).trainer_checkpoint(self._ranks.generation)

@@ -123,7 +123,9 @@ class JobFileManager:
         if self._resume and self._resume.order.generation == generation:
             status = self._resume.status
         watch = self._tasks.get(("watch", generation))
-        return replace(status, has_newer=watch is not None and watch.done())
+        if watch is None or not watch.done() or watch.cancelled() or watch.exception():
+            return status
+        return replace(status, has_newer=True, newer_number=watch.result())
 
     def on_ranks_launched(self, generation: int) -> None:
         """Watch for a checkpoint, which starts a rehearsal, or shows that a restart has worked."""

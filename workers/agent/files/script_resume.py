@@ -74,9 +74,10 @@ class ScriptResume:
             for word in self._policy.args
         )
         # Without a placeholder, the script finds its checkpoint itself, so we cannot offer another.
-        is_told = self._policy.takes(NEWEST) or self._policy.takes(NUMBER)
-        has_older = is_told and chosen is matches[0] and len(usable) > 1
-        self.status = ScriptCheckpointStatus(chosen.path, chosen.fingerprint if has_older else None)
+        takes_checkpoint = self._policy.takes(NEWEST) or self._policy.takes(NUMBER)
+        has_older = takes_checkpoint and chosen is matches[0] and len(usable) > 1
+        fingerprint = chosen.fingerprint if has_older else None
+        self.status = ScriptCheckpointStatus(chosen.path, fingerprint, chosen.number)
         text = (
             f"from the script's checkpoint {chosen.path}, "
             f"with {shlex.join(self.arguments) or 'the same command'}"

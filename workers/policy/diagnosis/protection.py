@@ -53,7 +53,7 @@ def remember_protection(group: Group, now: float) -> Group:
         group = group.with_protection(is_unasked=True)
     # A rank without snapshots can resume only from the script's own checkpoints, so every later
     # start must get the arguments of ``restart.resume``.
-    if group.spec.restart.resume and any(_lacks_snapshots(rank) for rank in group.ranks):
+    if group.spec.restart.resume and any(lacks_snapshots(rank) for rank in group.ranks):
         group = group.with_protection(needs_resume_arguments=True)
     report = decide_protection(group, now)
     if report is None:
@@ -120,7 +120,7 @@ def _find_protection(rank: RankReport) -> ProtectionReport | None:
     return NEVER_RESTORES if rank.step else None
 
 
-def _lacks_snapshots(rank: RankReport) -> bool:
+def lacks_snapshots(rank: RankReport) -> bool:
     return _find_protection(rank) not in (None, SNAPSHOTS)
 
 
@@ -130,10 +130,10 @@ def _runs_without_visible_steps(group: Group, now: float) -> bool:
         return False
     # A script that has reported steps before gets the full time for its start.
     seconds = group.spec.timeouts.start_s if group.progress.reports_steps else UNSEEN_S
-    return _has_run_or_succeeded(group, seconds, now)
+    return has_run_or_succeeded(group, seconds, now)
 
 
-def _has_run_or_succeeded(group: Group, seconds: float, now: float) -> bool:
+def has_run_or_succeeded(group: Group, seconds: float, now: float) -> bool:
     """Return whether all ranks have succeeded, or one of them has run for ``seconds``."""
     ranks = group.ranks
     if len(ranks) < group.spec.world_size:
@@ -142,12 +142,6 @@ def _has_run_or_succeeded(group: Group, seconds: float, now: float) -> bool:
         return True
     longest_run_s = max((rank.ended_at or now) - (rank.started_at or now) for rank in ranks)
     return longest_run_s >= seconds
-
-
-def is_protection_settled(group: Group, ranks: Sequence[RankReport], now: float) -> bool:
-    """Return whether a low level is certain, and not that of a script that is still loading."""
-    is_evident = any(_lacks_snapshots(rank) for rank in ranks)
-    return is_evident or _has_run_or_succeeded(group, group.spec.timeouts.start_s, now)
 
 
 def judge_protection(
@@ -162,10 +156,11 @@ def judge_protection(
     start_s = group.spec.timeouts.start_s
     if report is None or not report.level.is_below(demanded):
         return None
-    if not is_protection_settled(group, ranks, now):
+    is_evident = any(map(lacks_snapshots, ranks))
+    if not (is_evident or has_run_or_succeeded(group, start_s, now)):
         return None
     evidence = quote_job_text(report.describe_refusal(demanded))
-    if not any(map(_lacks_snapshots, ranks)) and any(rank.ended_at is None for rank in ranks):
+    if not is_evident and any(rank.ended_at is None for rank in ranks):
         evidence += f". If the script was still loading, raise timeouts.start_s = {start_s:g} s"
     return FailureVerdict(
         FailureClass.USER, FailureCause.LOW_PROTECTION, None, evidence, "low_protection", now

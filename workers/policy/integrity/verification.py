@@ -120,7 +120,8 @@ def begin_resume(group: Group, restore: RestoreOrder) -> Group:
     It replaces a resume that failed before it had one. A first start from nothing is no resume.
     """
     resumes = tuple(resume for resume in group.resumes if resume.verification is not None)
-    if restore.source is not Source.NONE or group.recovery is not None:
+    is_rehearsing = group.spec.rehearse and group.generation.number > 0
+    if restore.source is not Source.NONE or group.recovery is not None or is_rehearsing:
         exemption = find_exemption(group, restore)
         verification = Verification.UNVERIFIED if exemption else None
         resumes += (ResumeResult(group.generation.number, verification, exemption),)

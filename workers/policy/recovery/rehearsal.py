@@ -9,20 +9,25 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import NamedTuple
 
-from keepstep.common.formatting.units import join_sentences
+from keepstep.common.formatting.units import format_duration, join_sentences
 from keepstep.protocol.protection import ProtectionLevel
 from keepstep.protocol.reasons import EventReason, Reason
 from keepstep.protocol.report import RankPhase, Source
 from keepstep.protocol.sanitizing import quote_job_text
 from keepstep.protocol.verification import Verification
-from workers.contract.messages import Outcome, RankReport
+from workers.contract.messages import FailureClass, Outcome, RankReport
 from workers.contract.protection import Rehearsal
 from workers.policy.diagnosis.incidents import describe_resume
-from workers.policy.diagnosis.protection import DECLARED, SNAPSHOTS, is_protection_settled
+from workers.policy.diagnosis.protection import (
+    DECLARED,
+    SNAPSHOTS,
+    has_run_or_succeeded,
+    lacks_snapshots,
+)
 from workers.policy.model.actions import KillRank
 from workers.policy.model.group import Group, GroupDecision, Stop
 from workers.policy.model.observation import GroupObservation, find_script_checkpoint
-from workers.policy.model.states import Ended, Ending
+from workers.policy.model.states import Ended, Ending, Training
 
 FEWEST_STEPS = 3  # the first ones often have a learning rate of zero, and would show no fault
 WRONG_RESUMES = (EventReason.RESUME_DIFFERS, EventReason.STARTED_OVER, EventReason.LOOP_STARTS_OVER)
@@ -40,6 +45,7 @@ class RestartResult(NamedTuple):
 
     verdict: Verification
     text: str
+    has_resumed: bool = False  # there is evidence that the script did not start over
 
 
 def judge_restart(group: Group, observation: GroupObservation) -> RestartResult | None:
@@ -59,8 +65,8 @@ def judge_restart(group: Group, observation: GroupObservation) -> RestartResult 
     text = f"The job {describe_resume(group.restore.step, group.restore.source)}. {detail}"
     if doubts := group.event_log.doubts:  # they name state that one step may not read
         advice = f"Later steps may still differ: see the warning {doubts[0]}"
-        return RestartResult(Verification.UNVERIFIED, join_sentences(text, advice))
-    return RestartResult(resume.verification, text)
+        return RestartResult(Verification.UNVERIFIED, join_sentences(text, advice), True)
+    return RestartResult(resume.verification, text, resume.verification is not Verification.DIFFERS)
 
 
 def _judge_own_resume(
@@ -74,25 +80,33 @@ def _judge_own_resume(
         text = "No checkpoint matched `restart.resume.when` at the restart"
         return RestartResult(Verification.DIFFERS, text)
     source = quote_job_text(checkpoint.path) if checkpoint.path else "its trainer's checkpoint"
-    if group.progress.reached_step is None:
-        detail = "KeepStep sees no steps of this script, so check in its log where it went on"
+    # KeepStep itself passes a trainer its checkpoint, and warns if there is none.
+    report = group.protection.report or DECLARED
+    is_trainer = report != DECLARED and report.level is ProtectionLevel.OWN_CHECKPOINTS
+    has_loaded = any(rank.loaded_step for rank in group.ranks)
+    has_resumed = is_trainer or has_loaded or checkpoint.has_advanced
+    if not has_resumed:
+        detail = "KeepStep cannot tell whether it went on or started over, so check its log"
     text = join_sentences(
         f"The script restarted with {source}, and trains on",
         detail,
         "KeepStep cannot compare the weights or the data of a script without snapshots",
     )
-    return RestartResult(Verification.UNVERIFIED, text)
+    return RestartResult(Verification.UNVERIFIED, text, has_resumed)
 
 
 def record_restart(group: Group, observation: GroupObservation, now: float) -> Group:
     """Note the first restart that has worked, and give an open rehearsal its verdict."""
+    if isinstance(group.state, Training) and find_script_checkpoint(observation).has_advanced:
+        group = _forgive_errors(group)
     rehearsal = group.protection.rehearsal
-    is_killed = rehearsal is not None and rehearsal.generation < group.generation.number
+    killed = rehearsal.killed_generation if rehearsal else None
+    is_killed = killed is not None and killed < group.generation.number
     awaits_verdict = group.spec.rehearse and not (rehearsal and rehearsal.verdict)
     if group.protection.has_resumed and not awaits_verdict:
         return group
     result = judge_restart(group, observation)
-    if result and result.verdict is not Verification.DIFFERS:
+    if result and result.has_resumed:
         group = group.with_protection(has_resumed=True)
     if not awaits_verdict:
         return group
@@ -105,30 +119,51 @@ def record_restart(group: Group, observation: GroupObservation, now: float) -> G
     if outcome is Outcome.SUCCEEDED:
         text = "The job ended before KeepStep could test a restart"
         return _conclude(group, RestartResult(Verification.UNVERIFIED, text), now)
+    start_s = group.spec.timeouts.start_s
+    is_running = any(rank.ended_at is None for rank in group.ranks)
+    if rehearsal is None and is_running and has_run_or_succeeded(group, start_s, now):
+        text = (
+            f"After {format_duration(start_s)}, the job has nothing to resume from yet. KeepStep "
+            "kills it once it has. If the script has saved by now, check `restart.resume.when`"
+        )
+        return _conclude(group, RestartResult(Verification.UNVERIFIED, text), now)
     return group
+
+
+def _forgive_errors(group: Group) -> Group:
+    """Count a further checkpoint as progress. Counted steps may begin at 1 after each start."""
+    if group.spec.restart.max_user_errors != "auto":
+        return group
+    others = tuple(one for one in group.history.failures if one.kind != FailureClass.USER)
+    return group.with_history(failures=others)
 
 
 def _conclude(group: Group, result: RestartResult, now: float) -> Group:
     message = join_sentences(HEADLINES[result.verdict], result.text)
-    rehearsal = Rehearsal(group.generation.number, result.verdict, message)
+    rehearsal = group.protection.rehearsal or Rehearsal(killed_generation=None)
+    rehearsal = replace(rehearsal, verdict=result.verdict, message=message)
     group = group.with_protection(rehearsal=rehearsal)
     return group.with_event(now, EventReason.REHEARSED, message)
 
 
+def _awaits_kill(group: Group) -> bool:
+    rehearsal = group.protection.rehearsal
+    return group.spec.rehearse and (rehearsal is None or rehearsal.killed_generation is None)
+
+
 def stop_after_rehearsal(group: Group, ranks: Ranks, now: float) -> Stop | None:
-    """End a job whose rehearsal has failed, or that will never have anything to resume from.
+    """End a job whose rehearsal has failed, or that trains without anything to resume from.
 
     A study's trial trains on, because the study also measures its recovery.
     """
-    rehearsal = group.protection.rehearsal
     if not group.spec.rehearse or (group.spec.trial and group.progress.reports_steps):
         return None
     report = group.protection.report
     is_unprotected = report is not None and report.level is ProtectionLevel.NONE
-    if rehearsal is None and report and is_unprotected and is_protection_settled(group, ranks, now):
+    if _awaits_kill(group) and report and is_unprotected and any(map(lacks_snapshots, ranks)):
         text = f"The job has nothing to resume from: {quote_job_text(report.text)}"
         group = _conclude(group, RestartResult(Verification.DIFFERS, text), now)
-        rehearsal = group.protection.rehearsal
+    rehearsal = group.protection.rehearsal
     if rehearsal is None or rehearsal.verdict is not Verification.DIFFERS:
         return None
     return Stop(group, Ending(Outcome.FAILED, Reason.USER_ERROR, rehearsal.message))
@@ -139,13 +174,12 @@ def add_rehearsal_kill(
 ) -> GroupDecision:
     """Kill the last rank once the job can resume. Repeat that order until the rank has ended."""
     group = decision.group
-    rehearsal = Rehearsal(group.generation.number)
-    is_due = group.spec.rehearse and group.protection.rehearsal is None
-    if is_due and _can_resume(group, observation, ranks):
+    rehearsal = Rehearsal(killed_generation=group.generation.number)
+    if _awaits_kill(group) and _can_resume(group, observation, ranks):
         group = group.with_protection(rehearsal=rehearsal)
     if group.protection.rehearsal != rehearsal:
         return decision
-    kill = KillRank(rehearsal.generation, group.spec.world_size - 1)
+    kill = KillRank(group.generation.number, group.spec.world_size - 1)
     return replace(decision, group=group, actions=(*decision.actions, kill))
 
 

@@ -19,7 +19,7 @@ from keepstep.protocol.rank_config import RankConfig
 from keepstep.protocol.verification import StepVerdict, Verification, write_verdict
 
 KEPT_UPDATES = 1 << 18
-TOLERANCE = 0.01  # many scripts resume their schedule one step off
+TOLERANCE = 0.01
 _ENTRY = struct.Struct("<QQd")
 
 
@@ -58,7 +58,9 @@ class LearningRateLog:
             return
         verification = Verification.UNVERIFIED
         detail = f"Update {number} had the same learning rate as in its first run"
-        if not math.isclose(rate, first_run.rate, rel_tol=TOLERANCE):
+        # Many scripts resume their schedule one step off.
+        neighbors = filter(None, map(self.find, (number - 1, number, number + 1)))
+        if not any(math.isclose(rate, update.rate, rel_tol=TOLERANCE) for update in neighbors):
             verification = Verification.DIFFERS
             detail = (
                 f"Update {number} had the learning rate {rate:.4g}, "

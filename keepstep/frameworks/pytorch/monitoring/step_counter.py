@@ -217,13 +217,9 @@ def _read_optimizer_step(optimizer: Optimizer) -> int | None:
     # A fused optimizer under a GradScaler skips steps, and only the GPU knows which.
     if hasattr(optimizer, "found_inf"):
         return None
-    for group in optimizer.param_groups:
-        # Some optimizers count in the group, and others in each parameter's state.
-        parameter_states = (optimizer.state.get(parameter, {}) for parameter in group["params"])
-        for holder in (group, *parameter_states):
-            if "step" in holder:
-                return int(holder["step"])
-    return None
+    # Some optimizers count in the group, and others for each parameter, which may have been frozen.
+    holders = (*optimizer.param_groups, *optimizer.state.values())
+    return max((int(holder["step"]) for holder in holders if "step" in holder), default=None)
 
 
 def _claim_status_page() -> StatusPage | None:

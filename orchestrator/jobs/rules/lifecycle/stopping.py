@@ -10,7 +10,6 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
 
-from keepstep.common.formatting.units import format_duration
 from keepstep.protocol.reasons import Reason
 from orchestrator.accounts.model.projects import Project
 from orchestrator.jobs.model.actions import AssignGroup, JobUpdate, RemoveGroup
@@ -28,7 +27,6 @@ from workers.policy.checkpoints.final_checkpoint import SAVE_STALL_S
 
 END_MARGIN_S = 60.0  # after the grace period, before a group that does not end is removed
 NEVER_ANSWERED_S = 10.0  # time to end for a group that never answered, which has no ranks yet
-NEAR_LIMIT_SHARE = 0.1  # of the time limit; with less time left, we say how to get more
 
 
 def find_cost_stop(job: Job, projects: Mapping[str, Project], now: float) -> Stop | None:
@@ -57,20 +55,6 @@ def measure_run_s(job: Job, now: float) -> float:
     if job.started_at is None:
         return 0.0
     return (job.suspended_at or now) - job.started_at - job.suspended_s
-
-
-def advise_near_time_limit(job: Job, now: float) -> str | None:
-    """Return how to extend the time limit if the job is close to it. Trials end that way."""
-    run_s = job.spec.timeouts.run_s
-    if run_s is None or job.state.final or job.stop is not None or job.spec.trial:
-        return None
-    left_s = max(0.0, run_s - measure_run_s(job, now))
-    if left_s > NEAR_LIMIT_SHARE * run_s:
-        return None
-    return (
-        f"The job fails if it needs more than another {format_duration(round(left_s))}. "
-        f"To give it more time, run `keepstep job set {job.id} timeouts.run_hours=HOURS`"
-    )
 
 
 def job_grace_s(job: Job, attempt: Attempt | None) -> float:

@@ -34,7 +34,11 @@ DEFAULTABLE = (
     "labels",
 )
 # Defaults are validated as part of this job.
-SAMPLE_JOB = {"command": ["python", "train.py"], "bundle": "0" * 64}
+SAMPLE_JOB = {
+    "command": ["python", "train.py"],
+    "bundle": "0" * 64,
+    "resources": {"gpus_per_node": 1},
+}
 
 
 def change_defaults(old: Mapping[str, Any], changes: Mapping[str, Any]) -> dict[str, Any]:
@@ -94,6 +98,12 @@ def add_project_defaults(fields: Mapping[str, Any], project: Project) -> dict[st
     for name, own in fields.items():
         is_section = isinstance(own, dict) and isinstance(merged.get(name), dict)
         merged[name] = merged[name] | own if is_section else own
+    resources = merged.get("resources")
+    # A default type must not refuse the jobs that need no GPU.
+    if isinstance(resources, dict) and not resources.get("gpus_per_node"):
+        defaulted_type = project.defaults.get("resources.gpu_type")
+        if defaulted_type and resources.get("gpu_type") == defaulted_type:
+            merged["resources"] = resources | {"gpu_type": []}
     return merged
 
 

@@ -12,9 +12,7 @@ from orchestrator.costs.model.cost_limits import CostLimit
 from orchestrator.errors import ForbiddenError, RefusedError
 from orchestrator.jobs.model.entities import Job
 from orchestrator.jobs.model.states import JobState
-from orchestrator.jobs.rules.lifecycle.stopping import advise_near_time_limit
 from orchestrator.jobs.spec.errors import InvalidSpecError
-from orchestrator.status.rules.job_needs import find_job_need
 from tests.orchestrator.jobs.loop.conftest import Lab
 from tests.orchestrator.make import spec
 
@@ -100,11 +98,3 @@ def test_more_time_comes_too_late_once_the_job_is_ending(lab: Lab, limited: Job)
     assert not lab.until(limited, lambda now: now.stop).state.final
     with pytest.raises(RefusedError, match="keepstep retry"):
         lab.service.change(limited.id, {"timeouts.run_hours": 1})
-
-
-def test_a_job_near_its_time_limit_names_the_remedy(limited: Job) -> None:
-    assert limited.started_at is not None
-    assert advise_near_time_limit(limited, limited.started_at + 30) is None
-    need = find_job_need(limited, (), limited.started_at + 33)
-    assert need is not None
-    assert f"another 3 s. To give it more time, run `keepstep job set {limited.id} timeouts.run_hours=HOURS`" in need.message

@@ -29,7 +29,7 @@ from tests.workers.make import (
 )
 from workers.contract.agent_messages import ScriptCheckpointStatus
 from workers.contract.group_spec import ResumePolicy
-from workers.contract.messages import Outcome, RankReport, ResumeResult, SafeSteps
+from workers.contract.messages import Failure, FailureClass, Outcome, RankReport, ResumeResult, SafeSteps
 from workers.contract.protection import Rehearsal
 from workers.policy.machine import decide_group
 from workers.policy.model.actions import KillRank
@@ -130,7 +130,38 @@ def test_a_job_without_protection_ends_at_its_first_step() -> None:
 def test_a_scripts_own_resume_never_counts_as_exact(ranks: tuple[RankReport, ...], checkpoint: Any, verdict: Verification | None) -> None:
     group = change_group(OWN_RESUMED, has_stepped=False, counted_step=35 if ranks[0].counted else None)
     decision = decide(group, ranks, **checkpoint)
-    assert (verdict_of(decision), decision.group.protection.has_resumed) == (verdict, verdict is Verification.UNVERIFIED)
+    assert verdict_of(decision) == verdict
+
+
+@pytest.mark.parametrize(
+    ("ranks", "newer_number", "is_tested"),
+    [
+        pytest.param(counted(30), None, True, id="its optimizer has loaded a state"),
+        pytest.param(UNSEEN, 40, True, id="its next checkpoint is further"),
+        pytest.param(UNSEEN, 30, False, id="it has saved the same one again"),
+        pytest.param(UNSEEN, None, False, id="its checkpoints have no numbers"),
+    ],
+)
+def test_own_checkpoints_count_as_tested_only_with_evidence(
+    ranks: tuple[RankReport, ...], newer_number: int | None, is_tested: bool
+) -> None:
+    group = change_group(OWN_RESUMED, has_stepped=False, counted_step=35 if ranks[0].counted else None)
+    decision = decide(group, ranks, path="30.pt", number=30, has_newer=True, newer_number=newer_number)
+    assert decision.group.protection.has_resumed == is_tested
+
+
+@pytest.mark.parametrize(("newer_number", "errors"), [(40, 0), (30, 1)])
+def test_a_further_checkpoint_earns_another_try(newer_number: int, errors: int) -> None:
+    group = OWN_RESUMED.with_history(failures=(Failure(NOW - 100, FailureClass.USER, "exception", "KeyError", None),))
+    decision = decide(group, UNSEEN, path="30.pt", number=30, has_newer=True, newer_number=newer_number)
+    assert len(decision.group.history.failures) == errors
+
+
+def test_a_job_that_is_slow_to_save_hears_of_that_and_is_killed_later() -> None:
+    waiting = tuple(silent(n, started_at=NOW - OWN.spec.timeouts.start_s) for n in range(2))
+    decision = decide(OWN, waiting)
+    assert (verdict_of(decision), ends(decision.group)) == (Verification.UNVERIFIED, None)
+    assert KILL in decide(decision.group, waiting, has_newer=True).actions
 
 
 def test_a_script_that_fails_after_the_kill_learns_the_likely_causes() -> None:
