@@ -28,6 +28,7 @@ def list_job_facts(
     """
     spec = job["spec"]
     max_cost = job.get("max_cost")
+    run_hours = spec["timeouts"]["run_hours"]
     facts = [
         ("job", f"{job['name']} ({job['id']})"),
         ("state", job["state"]),
@@ -35,6 +36,7 @@ def list_job_facts(
         *(("warning", text) for text in show.format_warnings(job["warnings"])),
         *_describe_progress(job, ranks),
         *_describe_times(job),
+        ("time limit", f"{run_hours:g} h" if run_hours else None),
         ("nodes", _describe_nodes(job, ranks)),
         ("GPUs", job["gpus"]),
         ("cost", costs.summarize_totals(ledger)),

@@ -68,6 +68,7 @@ from workers.contract.group_spec import NUMBER
 from workers.contract.names import JOB
 
 JOB_ID = re.compile(JOB)
+MISSPELLED_PLACEHOLDER = re.compile(r"(?<!\$)\{(latest|(newest|number)[^}]+)\}")
 MAX_SECRETS_BYTES = 16 * 1024  # so that they always fit into the message that starts a rank
 STRATEGIES = [strategy for row in BASES.values() for strategy in row.strategies]
 
@@ -503,6 +504,11 @@ class JobSpec(SpecSection):
         resume = self.restart.resume
         if resume is None:
             return self
+        if unknown := MISSPELLED_PLACEHOLDER.search(" ".join(resume.args)):
+            raise make_spec_error(
+                f"has {unknown[0]}, but only {{newest}} and {{number}} are replaced",
+                "restart.resume.args",
+            )
         if any(NUMBER in word for word in resume.args) and not set("*?[") & set(resume.when):
             raise make_spec_error(
                 "needs a wildcard where the name has its {number}, as in out/step_*.pt",

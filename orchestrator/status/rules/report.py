@@ -13,6 +13,7 @@ from typing import TypeVar
 from urllib.parse import quote
 
 from keepstep.common.formatting.units import format_names, format_quantity, join_sentences
+from keepstep.protocol.reasons import Reason
 from orchestrator.accounts.model.projects import Project
 from orchestrator.jobs.model.entities import Job, JobEvent
 from orchestrator.jobs.model.states import JobState
@@ -243,8 +244,9 @@ def _fold(items: Sequence[StatusItem]) -> list[StatusItem]:
     """Fold items of one kind if there are many, and then all that exceed the list's length."""
     most = MAX_ALIKE if len(items) <= MAX_ITEMS else 1
     folded = []
-    for alike in group_by(items, lambda item: item.kind).values():
-        folded += [_merge(alike, "Likewise")] if len(alike) > most else alike
+    for kind, alike in group_by(items, lambda item: item.kind).items():
+        label = "Also see" if kind == Reason.USER_ERROR else "Likewise"  # each has its own error
+        folded += [_merge(alike, label)] if len(alike) > most else alike
     position = {(item.kind, item.subject): number for number, item in enumerate(items)}
     folded.sort(key=lambda item: position[item.kind, item.subject])
     if len(folded) > MAX_ITEMS:

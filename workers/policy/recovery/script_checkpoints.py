@@ -19,11 +19,9 @@ from workers.policy.recovery.budget import ERRORS
 
 _SIGNATURE_PREFIX = "own_checkpoint "
 _AFTER_START = (RankPhase.RESTORE, RankPhase.DONE)
-_FIRST_START = (
-    "The script failed at a restart, before its first step. "
-    "Files of its first start are a likely cause: let it reuse or overwrite them"
-)
-_OWN_RESUME = "Also check that it can load its checkpoint with `restart.resume.args`"
+_FAILED = "The script failed at a restart, before its first step"
+_OWN_RESUME = "Check that it can load its checkpoint with `restart.resume.args`"
+_FIRST_START = "Files of its first start are a likely cause: let it reuse or overwrite them"
 
 
 def blame_checkpoint(
@@ -63,7 +61,8 @@ def advise_on_restart_error(group: Group, verdict: FailureVerdict) -> str:
     if any(rank.step or rank.has_updates or rank.phase in _AFTER_START for rank in group.ranks):
         return ""
     takes_checkpoint = group.spec.restart.resume and group.protection.report == DECLARED
-    return f"{_FIRST_START}. {_OWN_RESUME}" if takes_checkpoint else _FIRST_START
+    causes = (_OWN_RESUME, _FIRST_START) if takes_checkpoint else (_FIRST_START,)
+    return ". ".join((_FAILED, *causes))
 
 
 def list_rejected(failures: Sequence[Failure]) -> tuple[str, ...]:

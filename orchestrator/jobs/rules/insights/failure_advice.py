@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from keepstep.protocol.reasons import Reason
+from keepstep.protocol.verification import Verification
 from orchestrator.jobs.model.entities import Job
 from orchestrator.jobs.model.states import JobState
 from workers.contract.messages import FailureClass
@@ -26,6 +27,12 @@ def advise_after_failure(job: Job) -> str | None:
         )
     if not _is_user_error(job):
         return None
+    # A retry would continue from the state that the wrong resume has made.
+    if job.protection.rehearsal and job.protection.rehearsal.verdict is Verification.DIFFERS:
+        return (
+            "Fix the cause, and submit the job again. "
+            f"To train on as it is, run `{retry} --set rehearse=false`"
+        )
     fix = "Fix the error. If it is in the job spec, add `--set FIELD=VALUE`."
     # A bundle is the uploaded code. If the job has one, the retry must upload the fixed code.
     if job.spec.bundle is None:

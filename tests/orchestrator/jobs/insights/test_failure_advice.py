@@ -6,12 +6,15 @@ from typing import Any
 
 import pytest
 
+from keepstep.protocol.verification import Verification
 from orchestrator.jobs.model.states import JobState
 from orchestrator.jobs.rules.insights.failure_advice import advise_after_failure
 from tests.orchestrator.make import job, spec
 from workers.contract.messages import Failure, FailureClass
+from workers.contract.protection import ProtectionState, Rehearsal
 
 WITH_CODE = spec(bundle="0" * 64)
+FAILED_REHEARSAL = ProtectionState(rehearsal=Rehearsal(0, Verification.DIFFERS))
 
 
 def repeated(kind: FailureClass) -> dict[str, Any]:
@@ -22,6 +25,7 @@ def repeated(kind: FailureClass) -> dict[str, Any]:
     ("facts", "options"),
     [
         ({"reason": "UserError", "spec": WITH_CODE}, " --working-dir ."),
+        ({"reason": "UserError", "protection": FAILED_REHEARSAL}, " --set rehearse=false"),
         ({"reason": "Incomplete"}, ""),
         ({"reason": "RunTimeout", "spec": WITH_CODE}, ""),
         (repeated(FailureClass.OUT_OF_MEMORY), ""),
