@@ -17,7 +17,8 @@ LIBRARY_VARIABLE = "KEEPSTEP_XXHASH"
 
 def export_library() -> None:
     """Tell the interpreters that this process starts where its own ``xxhash`` has its C code."""
-    extension = sys.modules.get("xxhash._xxhash")
+    package = sys.modules.get("xxhash")
+    extension = package and sys.modules.get(package.xxh3_64_digest.__module__)
     if extension and extension.__file__:
         os.environ[LIBRARY_VARIABLE] = extension.__file__
 

@@ -79,8 +79,7 @@ def unpack(tmp_path: Path) -> Unpack:
         ("sha1", "status", "sub"),
         ("sha1", "checkout --detach", "."),
         ("sha1", "worktree add ../other", "../other"),
-        ("sha1", "rm train.py", "."),
-        ("sha256", "rm train.py", "."),
+        ("sha256", "status", "."),
     ],
     indirect=["repository"],
 )

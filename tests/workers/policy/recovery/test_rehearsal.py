@@ -38,7 +38,13 @@ from workers.policy.model.states import Ended, Ending
 
 WAITING = replace(TRAINS, spec=spec(rehearse=True))
 RESUMED = replace(WAITING, restore=MEMORY_40).with_protection(rehearsal=Rehearsal(GENERATION - 1))
-OWN = change_group(WAITING, spec=spec(rehearse=True, resume=ResumePolicy("*.pt")), reports_steps=False, best_step=None, restore=NOTHING)
+OWN = change_group(
+    WAITING,
+    spec=spec(rehearse=True, resume=ResumePolicy("*.pt"), max_user_errors="auto"),
+    reports_steps=False,
+    best_step=None,
+    restore=NOTHING,
+)
 OWN_RESUMED = replace(OWN, resumes=(ResumeResult(GENERATION, Verification.UNVERIFIED),)).with_protection(
     rehearsal=Rehearsal(GENERATION - 1)
 )
