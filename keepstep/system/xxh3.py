@@ -13,25 +13,21 @@ from functools import cache
 from typing import TYPE_CHECKING, Any
 
 LIBRARY_VARIABLE = "KEEPSTEP_XXHASH"
-_SYSTEM_LIBRARY = "libxxhash.so.0"
 
 
 def export_library() -> None:
     """Tell the interpreters that this process starts where its own ``xxhash`` has its C code."""
-    extension = sys.modules.get("xxhash._xxhash")
+    package = sys.modules.get("xxhash")
+    extension = package and sys.modules.get(package.xxh3_64_digest.__module__)
     if extension and extension.__file__:
         os.environ[LIBRARY_VARIABLE] = extension.__file__
 
 
 @cache
 def _load_library() -> ctypes.CDLL:
-    """Raises OSError if this interpreter can load neither the job's library nor the machine's."""
-    try:
-        library = ctypes.CDLL(os.environ[LIBRARY_VARIABLE])
-        library.XXH3_createState.restype = ctypes.c_void_p
-    except (KeyError, OSError, AttributeError):
-        library = ctypes.CDLL(_SYSTEM_LIBRARY)
-        library.XXH3_createState.restype = ctypes.c_void_p
+    """Raises OSError or AttributeError if this interpreter cannot use the job's library."""
+    library = ctypes.CDLL(os.environ.get(LIBRARY_VARIABLE, "libxxhash.so.0"))
+    library.XXH3_createState.restype = ctypes.c_void_p
     library.XXH3_64bits_digest.restype = ctypes.c_uint64
     return library
 
