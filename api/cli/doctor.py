@@ -90,7 +90,7 @@ def _check_versions(_: ServerSettings) -> str:
             [
                 f"keepstep[{framework_spec.extra}]"
                 for framework_spec in BASES.values()
-                if framework_spec.extra and framework_spec.adapter
+                if framework_spec.extra
             ]
         )
         raise AdmissionError(f"{text}: no framework", f"install {extras} on every node that trains")

@@ -10,7 +10,7 @@ from contextlib import ExitStack
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 from keepstep.state.hyperparameters import PartHyperparameters
-from keepstep.state.parts import get_random_state
+from keepstep.state.parts import get_random_state, reseed_generators, reseed_global_generators
 
 if TYPE_CHECKING:
     from keepstep.common.network.agreement import KeyValueStore
@@ -84,12 +84,13 @@ class FrameworkAdapter(ABC):
         Raises StateError naming a part that the state does not fit.
         """
 
-    @abstractmethod
     def reseed(self, names: Collection[str], parts: dict[str, Any], rank: int) -> None:
         """Seed the random generators ``names`` from their state after ``apply``, and ``rank``.
 
         ``names`` is empty unless this rank is new, because the job now has more ranks.
         """
+        reseed_global_generators(names, rank)
+        reseed_generators(names, parts, rank)
 
     def random_state(self) -> dict[str, Any]:
         """Return the states of the global generators, as ``capture`` has them."""

@@ -125,7 +125,7 @@ def _trains_with(title: str) -> bool:
     )
     return (
         base_framework(os.environ.get("KEEPSTEP_FRAMEWORK") or name) == name
-        or str(framework_spec.adapter).partition(":")[0] in sys.modules
+        or framework_spec.adapter.partition(":")[0] in sys.modules
     )
 
 

@@ -9,7 +9,6 @@ The "parts" are the objects that the script has passed to ``run.restore``, by na
 from __future__ import annotations
 
 import sys
-from collections.abc import Collection
 from typing import Any
 
 from keepstep.frameworks.base import FrameworkAdapter
@@ -18,8 +17,6 @@ from keepstep.state.in_place import fill_in_place, is_tree
 from keepstep.state.parts import (
     capture_part,
     get_random_state,
-    reseed_generators,
-    reseed_global_generators,
     restore_part,
     set_random_state,
 )
@@ -64,13 +61,6 @@ class PlainAdapter(FrameworkAdapter):
             restored[name] = restore_part(part, state, self.from_node)
         set_random_state(rank_local.random)
         return restored
-
-    def reseed(self, names: Collection[str], parts: dict[str, Any], rank: int) -> None:
-        """Reseed the random generators ``names`` (global ones or parts) for ``rank``, so that a new
-        rank differs from the saved ones.
-        """
-        reseed_global_generators(names, rank)
-        reseed_generators(names, parts, rank)
 
 
 def refuse_unsupported_part(name: str, part: Any) -> None:

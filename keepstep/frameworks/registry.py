@@ -54,11 +54,11 @@ class BottleneckAdvice:
 
 @dataclass(frozen=True)
 class FrameworkSpec:
-    """The facts about one framework. Only ``strategies`` is required."""
+    """The facts about one framework. Only the first two are required."""
 
     strategies: tuple[StrategySpec, ...]  # the default first
+    adapter: str  # "module:class" of a ``FrameworkAdapter``
     title: str = ""  # its name in a sentence
-    adapter: str | None = None  # "module:class" of a ``FrameworkAdapter``
     module: str | None = None  # a script that has imported it uses this framework
     implied_by: tuple[str, ...] = ()  # libraries that suggest it, if a script imports no framework
     extra: str | None = None  # keepstep[extra] installs it
@@ -356,23 +356,18 @@ def load_adapter_class(name: str | None, strategy: str | None) -> type[Framework
 
     Raises ValueError for another name.
     """
-    frameworks = {
-        framework: framework_spec
-        for framework, framework_spec in FRAMEWORKS.items()
-        if framework_spec.adapter is not None
-    }
     # A plain job may run a script of any framework, so it gets that framework's adapter too.
     if name in (None, "plain"):
         imported = [
             framework
-            for framework, framework_spec in frameworks.items()
+            for framework, framework_spec in FRAMEWORKS.items()
             if framework_spec.module in sys.modules
         ]
         name = imported[0] if imported else "plain"
-    if name not in frameworks:
-        raise ValueError(f"framework: {name!r} is not known; use {format_choices(frameworks)}")
+    if name not in FRAMEWORKS:
+        raise ValueError(f"framework: {name!r} is not known; use {format_choices(FRAMEWORKS)}")
     strategy_spec = find_strategy(name, strategy)
-    module, _, class_name = str(strategy_spec.adapter or frameworks[name].adapter).partition(":")
+    module, _, class_name = (strategy_spec.adapter or FRAMEWORKS[name].adapter).partition(":")
     adapter: type[FrameworkAdapter] = getattr(import_module(module), class_name)
     return adapter
 

@@ -40,7 +40,7 @@ NODE_COUNT = LibraryPatch(
     },
     optional=True,
 )
-SHRINKING = LibraryPatch(
+FIT_SHRINKING = LibraryPatch(
     "lightning.shrinking",
     "keep a fit's global batch on fewer nodes",
     {
@@ -54,7 +54,7 @@ UNFREEZING = LibraryPatch(
     "keep a resumed epoch from unfreezing layers twice",
     {"BaseFinetuning": "on_train_epoch_start"},
 )
-ATTRIBUTES = LibraryPatch(
+LIGHTNING_ATTRIBUTES = LibraryPatch(
     "lightning.attributes",
     "tell the script's attributes from those that Lightning manages",
     {

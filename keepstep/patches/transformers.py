@@ -27,12 +27,12 @@ LOOP = LibraryPatch(
         "transformers/trainer.py": f"{EPOCH_METHOD} {FIRST_STEP}",
     },
 )
-SHRINKING = LibraryPatch(
+TRAINER_SHRINKING = LibraryPatch(
     "transformers.shrinking",
     "keep the Trainer's global batch on fewer nodes",
     {"TrainingArguments": "__post_init__", "transformers/trainer.py": COUNT_TOKENS},
 )
-ATTRIBUTES = LibraryPatch(
+TRANSFORMERS_ATTRIBUTES = LibraryPatch(
     "transformers.attributes",
     "tell the attributes of a subclass from those that the Trainer manages",
     {

@@ -212,9 +212,6 @@ class JaxAdapter(PlainAdapter):
                     return COPIES_DIFFER.format(path=path, rank=rank, other=other)
         return None
 
-    def step_finished(self) -> None:
-        """Do nothing, because ``wait_for_step`` has noted the arrays."""
-
     def changed_since_step(self) -> bool:
         """Whether the next step has donated an array, or replaced one inside a part."""
         return not all(

@@ -33,8 +33,8 @@ from keepstep.frameworks.plain import refuse_unsupported_part
 from keepstep.frameworks.pytorch.device import (
     CPU,
     choose_device,
-    device_random_state,
-    set_device_random_state,
+    get_torch_random_state,
+    set_torch_random_state,
 )
 from keepstep.frameworks.pytorch.distributed import gloo_threads
 from keepstep.frameworks.pytorch.distributed.default_group import create_group
@@ -467,7 +467,8 @@ class TorchAdapter(FrameworkAdapter):
             restore_window(parts, rank_local.window)
         self._requires_grad.apply(rank_local.requires_grad)
         # This comes last, because restoring a loader draws random numbers.
-        self._set_random_state(rank_local.random)
+        set_random_state(rank_local.random)
+        set_torch_random_state(self.device, rank_local.random)
         return restored
 
     def _load_module(
@@ -512,7 +513,7 @@ class TorchAdapter(FrameworkAdapter):
         # weights in the last training step.
         engine_is_accumulating = (
             any(engine.awaits_step() for engine in self._engines.values())
-            and not self._accumulation.stepped
+            and not self._accumulation.has_any_updated
         )
         return engine_is_accumulating or self._accumulation.is_window_open(parts)
 
@@ -630,14 +631,7 @@ class TorchAdapter(FrameworkAdapter):
         )
 
     def random_state(self) -> dict[str, Any]:
-        return (
-            get_random_state() | {"torch": torch.get_rng_state()} | device_random_state(self.device)
-        )
-
-    def _set_random_state(self, state: dict[str, Any]) -> None:
-        set_random_state(state)
-        torch.set_rng_state(state["torch"])
-        set_device_random_state(self.device, state)
+        return get_random_state() | get_torch_random_state(self.device)
 
 
 def _broadcasts_buffers(part: Any) -> bool:

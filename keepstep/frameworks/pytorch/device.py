@@ -34,19 +34,16 @@ def choose_device(local_rank: int) -> torch.device:
     return device
 
 
-def device_random_state(device: torch.device) -> dict[str, Any]:
-    """Return the state of the accelerator's generator under the device's type, such as "cuda".
-
-    Empty for the CPU.
-    """
-    return (
-        {}
-        if device.type == "cpu"
-        else {device.type: torch.get_device_module(device).get_rng_state(device)}
-    )
+def get_torch_random_state(device: torch.device) -> dict[str, Any]:
+    """Return the states of torch's generators: "torch", and an accelerator's, such as "cuda"."""
+    state = {"torch": torch.get_rng_state()}
+    if device.type != "cpu":
+        state[device.type] = torch.get_device_module(device).get_rng_state(device)
+    return state
 
 
-def set_device_random_state(device: torch.device, state: dict[str, Any]) -> None:
-    """Restore the generator from ``state``, unless that comes from another type of device."""
+def set_torch_random_state(device: torch.device, state: dict[str, Any]) -> None:
+    """Restore the generators, but not that of another type of accelerator."""
+    torch.set_rng_state(state["torch"])
     if device.type in state:
         torch.get_device_module(device).set_rng_state(state[device.type], device)

@@ -47,6 +47,12 @@ def unwrap_module(module: torch.nn.Module) -> torch.nn.Module:
     return unwrapped
 
 
+def list_modules(parts: dict[str, Any]) -> list[torch.nn.Module]:
+    """Return the modules among the parts, and all modules inside them."""
+    models = [part for part in parts.values() if isinstance(part, torch.nn.Module)]
+    return [module for model in models for module in model.modules()]
+
+
 def find_ddp_modules(parts: dict[str, Any]) -> dict[str, DistributedDataParallel]:
     """Return the DDP modules among the parts, also inside torch.compile."""
     uncompiled = {name: unwrap_compiled(part) for name, part in parts.items()}

@@ -44,8 +44,6 @@ from keepstep.snapshot.verification.sketch import LeafSelector, ReadingKind, Sel
 from keepstep.state.parts import (
     capture_part,
     get_random_state,
-    reseed_generators,
-    reseed_global_generators,
     restore_part,
     set_random_state,
 )
@@ -209,10 +207,6 @@ class TensorFlowAdapter(FrameworkAdapter):
 
     def _read_iteration_counts(self) -> list[int]:
         return [_read_iterations(optimizer) for optimizer in self._optimizers]
-
-    def reseed(self, names: Collection[str], parts: dict[str, Any], rank: int) -> None:
-        reseed_global_generators(names, rank)
-        reseed_generators(names, parts, rank)
 
     def structure(self, parts: dict[str, Any]) -> dict[str, dict[str, Any]]:
         """Return what each part must contain before its saved state fits.

@@ -21,7 +21,7 @@ from keepstep.integrations.trainers.resizing import (
     list_served_ranks,
 )
 from keepstep.integrations.trainers.support import TrainerPatches
-from keepstep.patches.lightning import SHRINKING
+from keepstep.patches.lightning import FIT_SHRINKING
 from keepstep.protocol.rank_config import read_environment
 
 if TYPE_CHECKING:
@@ -55,12 +55,12 @@ class FitShrinking:
         self._has_shrunk = has_shrunk()
         self._other_batches: list[Any] = []  # of the current group; Lightning has the first
         if self._has_shrunk:
-            patches.wrap(SHRINKING, trainer.strategy, backward=self._backward)
+            patches.wrap(FIT_SHRINKING, trainer.strategy, backward=self._backward)
 
     def list_obstacles(self) -> dict[SizeObstacle, object]:
         trainer = self._trainer
         module = trainer.lightning_module
-        fits = SHRINKING.fits(epoch_loop=trainer.fit_loop.epoch_loop, LightningModule=module)
+        fits = FIT_SHRINKING.fits(epoch_loop=trainer.fit_loop.epoch_loop, LightningModule=module)
         return {
             _OTHER_LOADER: trainer.train_dataloader is not self._loader,
             _MANUAL: not module.automatic_optimization,

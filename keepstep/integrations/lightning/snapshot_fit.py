@@ -40,7 +40,7 @@ from keepstep.integrations.trainers.training import (
     check_support,
 )
 from keepstep.patches.data import WORKER_SEEDS
-from keepstep.patches.lightning import FIT_LOOP, SHRINKING
+from keepstep.patches.lightning import FIT_LOOP, FIT_SHRINKING
 from keepstep.protocol.reasons import EventReason
 from keepstep.state.model_files import (
     GONE,
@@ -250,7 +250,9 @@ class SnapshotFit(TrainerStage):
 
         with (
             FIT_LOOP.wrap(self.loop, _load_combined_loader_states=load_states) as stack,
-            SHRINKING.wrap(self.trainer.strategy, process_dataloader=self._shrinking.adopt_loader),
+            FIT_SHRINKING.wrap(
+                self.trainer.strategy, process_dataloader=self._shrinking.adopt_loader
+            ),
         ):
             setup_data()
 

@@ -12,7 +12,8 @@ from pathlib import PurePath
 from types import MemberDescriptorType
 from typing import Any
 
-from keepstep.patches import lightning, transformers
+from keepstep.patches.lightning import LIGHTNING_ATTRIBUTES
+from keepstep.patches.transformers import TRANSFORMERS_ATTRIBUTES
 from keepstep.state.arrays import is_array, isinstance_by_name
 from keepstep.state.plain_values import CONTAINERS
 from keepstep.state.tree import SCALARS
@@ -125,7 +126,8 @@ def list_managed(owner: Any) -> set[str]:
         if package_of(base) in KERAS and not is_module(owner):
             managed |= _SET_BY_KERAS
         elif package_of(base) in TRAINERS:
-            patch = (lightning if package_of(base) in LIGHTNING else transformers).ATTRIBUTES
+            is_lightning = package_of(base) in LIGHTNING
+            patch = LIGHTNING_ATTRIBUTES if is_lightning else TRANSFORMERS_ATTRIBUTES
             for file, names in patch.needs.items():
                 if base.__module__.endswith(f".{PurePath(file).stem.lower()}"):
                     managed.update(names.split())

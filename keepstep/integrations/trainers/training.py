@@ -19,7 +19,7 @@ from typing import Any, Protocol
 import torch
 
 from keepstep.frameworks.pytorch.adapter import check_torch
-from keepstep.frameworks.pytorch.loaders.replay import DataPosition, warn_state_lost
+from keepstep.frameworks.pytorch.loaders.replay import DataPosition
 from keepstep.frameworks.pytorch.wrappers import find_ddp_modules
 from keepstep.integrations.trainers.attribute_tracking import AttributeTracker, name_by_class
 from keepstep.integrations.trainers.auto_callback import find_limit
@@ -329,4 +329,5 @@ class TrainerStage:
 
     def warn(self, lost: str, remedy: str) -> None:
         """Warn that a restart loses the state that ``lost`` describes."""
-        warn_state_lost(self._warn_unsaved, lost, remedy)
+        text = f"A restart loses {lost}, so training may not resume bit for bit. {remedy}"
+        self._warn_unsaved(lost, text)

@@ -25,7 +25,7 @@ from keepstep.integrations.transformers.fallback import (
     TrainerFallback,
     accept_own_output,
 )
-from keepstep.patches.transformers import ENTRY, OUTPUT_DIR, SHRINKING
+from keepstep.patches.transformers import ENTRY, OUTPUT_DIR, TRAINER_SHRINKING
 from keepstep.protocol.protection import ProtectionLevel, ProtectionReport
 from keepstep.run.stages.caller import find_caller
 from keepstep.run.step_down import leave_trainer, step_down
@@ -51,7 +51,7 @@ def hook_trainer(module: ModuleType) -> None:
     ENTRY.wrap(module.Trainer, train=_train)
     ENTRY.wrap(module.CallbackHandler, on_train_begin=_notice_other_training)
     OUTPUT_DIR.wrap(module.TrainingArguments, __post_init__=accept_own_output)
-    SHRINKING.wrap(module.TrainingArguments, __post_init__=_keep_token_average)
+    TRAINER_SHRINKING.wrap(module.TrainingArguments, __post_init__=_keep_token_average)
 
 
 def _keep_token_average(finish: Callable[[Any], None], args: TrainingArguments) -> None:

@@ -23,7 +23,7 @@ from keepstep.integrations.trainers.resizing import (
     list_served_ranks,
 )
 from keepstep.integrations.trainers.support import TrainerPatches
-from keepstep.patches.transformers import COUNT_TOKENS, SHRINKING
+from keepstep.patches.transformers import COUNT_TOKENS, TRAINER_SHRINKING
 from keepstep.protocol.rank_config import read_environment
 
 if TYPE_CHECKING:
@@ -57,10 +57,13 @@ class TrainerShrinking:
         # The groups of the current window. Each has a (batch, number of items) for each rank.
         self._groups: deque[tuple[tuple[Any, Any], ...]] = deque()
         if read_environment().node_counts:
-            patches.wrap(SHRINKING, trainer, set_initial_training_values=self._adopt_loader)
+            patches.wrap(TRAINER_SHRINKING, trainer, set_initial_training_values=self._adopt_loader)
         if has_shrunk():
             patches.wrap(
-                SHRINKING, trainer, get_batch_samples=self._fetch_window, training_step=self._train
+                TRAINER_SHRINKING,
+                trainer,
+                get_batch_samples=self._fetch_window,
+                training_step=self._train,
             )
 
     def list_obstacles(self) -> dict[SizeObstacle, object]:
@@ -86,7 +89,9 @@ class TrainerShrinking:
                 lambda batches, rank: BatchSamplerShard(batches, self._full_size, rank),
                 list_served_ranks(),
             )
-            self._patches.enter_context(SHRINKING.replace(dataloader, base_dataloader=grouped))
+            self._patches.enter_context(
+                TRAINER_SHRINKING.replace(dataloader, base_dataloader=grouped)
+            )
         self.global_batch = GlobalBatch(
             self._full_size,
             batch_sampler.batch_size,
@@ -140,9 +145,9 @@ class TrainerShrinking:
             backward(loss / len(group), **options)
 
         with (
-            SHRINKING.wrap(trainer.accelerator, backward=average),
+            TRAINER_SHRINKING.wrap(trainer.accelerator, backward=average),
             # A loss that is divided by the items of all ranks is multiplied by this number.
-            SHRINKING.replace(type(trainer.accelerator), num_processes=self._full_size),
+            TRAINER_SHRINKING.replace(type(trainer.accelerator), num_processes=self._full_size),
         ):
             losses = [train(model, *group[0])]
             with keep_running_statistics(model):

@@ -27,7 +27,7 @@ import torch
 from torch.utils.data import DataLoader, IterableDataset
 
 from keepstep.dataloading.sources import ACCELERATE_LOADERS, DISPATCHER, LOADER
-from keepstep.frameworks.pytorch.device import CPU, device_random_state, set_device_random_state
+from keepstep.frameworks.pytorch.device import CPU, get_torch_random_state, set_torch_random_state
 from keepstep.frameworks.pytorch.loaders.seeker import (
     LoaderSeeker,
     SeekAnchor,
@@ -277,15 +277,13 @@ class DataPosition:
         """Return the states of the global generators, and under "own" those of the loaders."""
         return (
             get_random_state()
-            | {"torch": torch.get_rng_state(), "own": self._generator_states()}
-            | {"worker_starts": self._worker_starts.state_dict()}
-            | device_random_state(self._device)
+            | get_torch_random_state(self._device)
+            | {"own": self._generator_states(), "worker_starts": self._worker_starts.state_dict()}
         )
 
     def _set_rng_state(self, rng_state: dict[str, Any]) -> None:
         set_random_state(rng_state)
-        torch.set_rng_state(rng_state["torch"])
-        set_device_random_state(self._device, rng_state)
+        set_torch_random_state(self._device, rng_state)
         self._set_generators(rng_state["own"])
         self._worker_starts.load_state_dict(rng_state.get("worker_starts", _STARTS_IN_0_3))
 
@@ -436,13 +434,6 @@ def suppress_loaders() -> AbstractContextManager[Any]:
         return iter(())
 
     return _patched_loaders(SKIP_BATCHES, __iter__=limit_to_thread(iterate_nothing))
-
-
-def warn_state_lost(warn: Callable[[str, str], None], lost: str, remedy: str) -> None:
-    warn(
-        lost,
-        f"A restart loses {lost}, so training may not resume bit for bit. {remedy}",
-    )
 
 
 def _find_generators(

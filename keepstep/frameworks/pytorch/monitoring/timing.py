@@ -28,7 +28,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from keepstep.common.stopwatch import COMMUNICATION, DATA_WAIT, STOPWATCH
 from keepstep.frameworks.pytorch.state.unsharded import fsdp_groups, is_sharded_over_all
-from keepstep.frameworks.pytorch.wrappers import find_ddp_modules
+from keepstep.frameworks.pytorch.wrappers import find_ddp_modules, list_modules
 from keepstep.patches.pytorch import DATA_TIMING, DDP_TIMING, FSDP_TIMING
 
 # Methods of fully_shard's groups. On CPUs, the call that starts a collective blocks. On
@@ -165,13 +165,7 @@ class TimingHooks:
         # Time only a model that FSDP spreads over all ranks. A single rank waits for no other.
         if not is_sharded_over_all(parts) or torch.distributed.get_world_size() == 1:
             return
-        modules = (
-            module
-            for part in parts.values()
-            if isinstance(part, torch.nn.Module)
-            for module in part.modules()
-        )
-        fully_shard_group = next(fsdp_groups(modules), None)
+        fully_shard_group = next(fsdp_groups(list_modules(parts)), None)
         # All groups of fully_shard have the same class, so one group shows what to wrap.
         if fully_shard_group:
             FSDP_TIMING.check(FSDPParamGroup=fully_shard_group)

@@ -36,6 +36,7 @@ from keepstep.frameworks.pytorch.wrappers import (
     find_ddp_modules,
     find_grad_scaler,
     is_deepspeed_engine,
+    list_modules,
     unwrap_compiled,
 )
 from keepstep.patches.pytorch import SKIPPED_UPDATES
@@ -82,7 +83,7 @@ class AccumulationTracker:
     """Watches the steps of all optimizers from its creation on."""
 
     def __init__(self) -> None:
-        self._step_started = False  # an optimizer started a step since the last run.step
+        self.changed_since_step = False  # an optimizer started a step since the last run.step
         self._has_seen_update = False  # an optimizer has run our hooks
         # The optimizers by id: since the last run.step, and between its last two calls.
         self._updated_in_current_step: dict[int, Optimizer] = {}
@@ -125,15 +126,9 @@ class AccumulationTracker:
             if isinstance_by_name(part, ACCELERATE_OPTIMIZER, *ACCELERATE_LOADERS)
             or is_deepspeed_engine(unwrap_compiled(part))
         ]
-        modules = (
-            module
-            for part in parts.values()
-            if isinstance(part, Module)
-            for module in part.modules()
-        )
         self._fsdp_modules = WeakSet(
             module
-            for module in modules
+            for module in list_modules(parts)
             if isinstance(module, FSDPModule | FullyShardedDataParallel)
         )
         # FullyShardedDataParallel accumulates in flat gradients, which an optimizer may not show.
@@ -167,16 +162,12 @@ class AccumulationTracker:
         self._updated_in_current_step = {}
 
     @property
-    def stepped(self) -> list[Optimizer]:
-        """Optimizers that trained in the last finished step."""
-        return list(self._updated_in_last_step.values())
-
-    @property
-    def changed_since_step(self) -> bool:
-        return self._step_started
+    def has_any_updated(self) -> bool:
+        """Whether an optimizer has updated in the last finished step."""
+        return bool(self._updated_in_last_step)
 
     def _on_step_start(self, optimizer: Optimizer, args: Any, kwargs: Any) -> None:
-        self._step_started = True
+        self.changed_since_step = True
         self._has_seen_update = True
 
     def _on_step(self, optimizer: Optimizer, args: Any, kwargs: Any) -> None:
@@ -186,7 +177,7 @@ class AccumulationTracker:
 
     def step_finished(self) -> None:
         """Note which optimizers have updated in this step, and which a scaler may have skipped."""
-        self._step_started = False
+        self.changed_since_step = False
         self._updated_in_last_step = self._updated_in_current_step
         self._updated_in_current_step = {}
         self.most_updates = max(self._update_counts.values(), default=0)

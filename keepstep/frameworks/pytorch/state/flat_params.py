@@ -20,6 +20,7 @@ import torch.distributed as dist
 from torch.distributed.fsdp import FullyShardedDataParallel
 
 from keepstep.frameworks.pytorch.state.sharded import fit_layout, tensor_to_node
+from keepstep.frameworks.pytorch.state.unsharded import count_fsdp_ranks
 from keepstep.patches.deepspeed import PARTITIONS
 from keepstep.patches.pytorch import FSDP
 from keepstep.state.arrays import isinstance_by_name
@@ -245,11 +246,9 @@ def _fsdp_shards(wrapper: Any) -> Iterator[tuple[torch.nn.Module, str, FlatShard
     """Yield each parameter of one wrapper as (its module, its name there, its shard)."""
     flat = wrapper._handle.flat_param
     local = getattr(flat, "_local_shard", flat).detach()  # the first forward pass sets it
-    replica_group = vars(wrapper).get("_inter_node_pg")  # with hybrid sharding
-    replicas = replica_group.size() if replica_group else 1
     # We can place a shard in its whole parameter only if the wrapper covers all ranks of the job,
     # and if the parameter's elements are in their usual order.
-    spans_job = wrapper.world_size * replicas == dist.get_world_size()
+    spans_job = count_fsdp_ranks(wrapper) == dist.get_world_size()
     shard_by_param = {}
     for info, shape, is_contiguous, shard_info in zip(
         flat._param_infos, flat._shapes, flat._contiguities, flat._shard_param_infos, strict=True

@@ -21,6 +21,7 @@ from torch.optim.optimizer import Optimizer
 from keepstep.frameworks.pytorch.state.sharded import is_zero_optimizer
 from keepstep.frameworks.pytorch.state.tensor_subclasses import PLAIN_TENSOR_TYPES
 from keepstep.frameworks.pytorch.state.unsharded import fsdp_groups
+from keepstep.frameworks.pytorch.wrappers import list_modules
 from keepstep.snapshot.async_copy.mutation_guard import OptimizerTensors
 from keepstep.state.arrays import inner_tensors
 
@@ -141,12 +142,6 @@ def _padded_shards(parts: dict[str, Any]) -> Iterator[torch.Tensor]:
 
     Among them are the aliases from which it gathers parameters.
     """
-    modules = (
-        module
-        for part in parts.values()
-        if isinstance(part, torch.nn.Module)
-        for module in part.modules()
-    )
-    for group in fsdp_groups(modules):
+    for group in fsdp_groups(list_modules(parts)):
         for param in getattr(group, "fsdp_params", ()):
             yield from (value for value in vars(param).values() if type(value) is torch.Tensor)

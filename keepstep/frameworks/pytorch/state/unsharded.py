@@ -13,6 +13,7 @@ from torch import Tensor
 from torch.distributed.fsdp import FSDPModule, FullyShardedDataParallel
 from torch.nn import Module
 
+from keepstep.frameworks.pytorch.wrappers import list_modules
 from keepstep.patches.pytorch import FULLY_SHARD
 
 _modules_to_reshard: WeakSet[FSDPModule] = WeakSet()  # those whose state a snapshot reads
@@ -67,14 +68,19 @@ def fsdp_groups(modules: Iterable[Module]) -> Iterator[Any]:
         yield from filter(None, groups)
 
 
+def count_fsdp_ranks(wrapper: FullyShardedDataParallel) -> int:
+    """Return how many ranks a wrapper spans, including the replicas of hybrid sharding."""
+    replica_group = vars(wrapper).get("_inter_node_pg")
+    replicas = replica_group.size() if replica_group else 1
+    return int(wrapper.world_size * replicas)
+
+
 def is_sharded_over_all(parts: dict[str, Any]) -> bool:
     """Return whether fully_shard or FullyShardedDataParallel spreads a part over all ranks.
 
     With tensor or pipeline parallelism, FSDP spans only some of the ranks.
     """
-    modules = [
-        module for part in parts.values() if isinstance(part, Module) for module in part.modules()
-    ]
+    modules = list_modules(parts)
     # Collect how many ranks each sharded unit spans. fully_shard has a mesh for each group of
     # parameters. The loop below covers FullyShardedDataParallel.
     meshes = (
@@ -83,9 +89,7 @@ def is_sharded_over_all(parts: dict[str, Any]) -> bool:
     rank_counts = {mesh.size() for mesh in meshes if mesh is not None}
     for module in modules:
         if isinstance(module, FullyShardedDataParallel):
-            replica_group = vars(module).get("_inter_node_pg")  # with hybrid sharding
-            replicas = replica_group.size() if replica_group else 1
-            rank_counts.add(module.world_size * replicas)
+            rank_counts.add(count_fsdp_ranks(module))
     return bool(rank_counts) and dist.get_world_size() in rank_counts
 
 
