@@ -134,7 +134,7 @@ PROMISES = {
         "api/security/test_references.py::test_a_refusal_hides_jobs_of_other_projects",
     ],
     "A job, from the checkpoint in its `start_from.path`": [
-        "keepstep/frameworks/test_attributes.py::test_a_checkpoint_cannot_build_an_object_that_runs_a_command",
+        "keepstep/integrations/test_attributes.py::test_a_checkpoint_cannot_build_an_object_that_runs_a_command",
         "keepstep/integrations/test_foreign_state.py::test_an_imported_checkpoint_copies_no_file",
         "keepstep/integrations/test_foreign_state.py::test_a_pickle_in_an_imported_checkpoint_stays_bytes",
         "keepstep/integrations/test_foreign_state.py::test_an_imported_array_cannot_declare_its_bytes_to_be_objects",

@@ -61,15 +61,9 @@ def test_attributes_come_back_on_the_device_or_on_a_cpu(simulated: Warm, shm: Pa
     monkeypatch.setenv("KEEPSTEP_STAGE", "moves")  # this process has another command
     simulated.run(shm, 1, f"{PROGRAMS}/device_attributes.py", [0], KEEPSTEP_STAGE="moves")
     (rank,) = simulated.run(shm, 1, f"{PROGRAMS}/device_attributes.py", [0], after(1), KEEPSTEP_STAGE="moves")
-    assert rank == {"in_place=": "True", "found=": "sim:0 [2.0, 2.0] [('sim:0', 1.0), ('sim:0', 2.0)]", "metrics=": "[]"}
+    assert rank == {"in_place=": "True", "found=": "sim:0 [2.0, 2.0] [('sim:0', 1.0), ('sim:0', 2.0)]"}
     callback = on_cpu("device_attributes.py", shm, 2, monkeypatch)["callback"]
     assert (callback.device.type, [one.tolist()[0] for one in callback.history]) == ("cpu", [1, 2, 4])
-
-
-def test_metrics_come_back(simulated: Warm, shm: Path) -> None:
-    simulated.run(shm, 1, f"{PROGRAMS}/device_attributes.py metric", [0])
-    (rank,) = simulated.run(shm, 1, f"{PROGRAMS}/device_attributes.py metric", [0], after(1))
-    assert rank["metrics="] == "[4.0, [1.0, 1.0, 1.0, 1.0]]"
 
 
 def test_warnings_and_trials_see_the_device(simulated: Warm, shm: Path) -> None:

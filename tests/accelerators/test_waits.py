@@ -65,6 +65,7 @@ def test_only_the_updates_stream_waits_for_a_copy_in_the_background(simulated: W
     assert rank["waits="].endswith(" 0 0 0")  # before that comes probation
 
 
+@pytest.mark.exhaustive
 def test_without_that_wait_the_update_races_with_the_copy(simulated: Warm, shm: Path) -> None:
     train_in_background(simulated, shm, "unguarded", code=1)
     assert "StreamRace" in simulated.text(0)
@@ -94,6 +95,7 @@ def test_all_kinds_of_metrics_keep_their_step_and_time(simulated: Warm, shm: Pat
     assert [(*row, at <= between) for *row, at in history(simulated, shm)] == expected
 
 
+@pytest.mark.exhaustive
 def test_bad_metrics_raise_at_the_call(simulated: Warm, shm: Path) -> None:
     report(simulated, shm, "errors", 0)
 

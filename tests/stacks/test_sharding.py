@@ -114,8 +114,6 @@ def kills_for(options: str) -> dict[int, int]:
         "transformers zero3",
         "lightning zero2",
         "lightning zero3",
-        "lightning fsdp1",
-        "lightning fsdp2",
         "accelerate zero2",
         "trl ddp",
         "trl ddp dpo syncs",

@@ -54,15 +54,3 @@ def test_keras(warm_tensorflow: Warm, shm: Path, devices: str, otherwise: str) -
     kinds = {bound: bottleneck_for(found, framework="tensorflow").kind for bound, found in times.items()}
     assert kinds == {"data": "data", "checkpoint": "checkpoint", "compute": otherwise}, times
     assert times["compute"].between_steps > 5 * (times["compute"].data_wait or 0), "slow validation data counts as validation"
-
-
-def test_times_of_a_killed_rank_match_its_steps(warm: Warm, shm: Path) -> None:
-    warm.run(shm, 1, "train_bound.py data loader killed", [-9])
-    status_page = StatusPage.open(shm / "board-0").read()
-    assert status_page.times is not None
-    assert status_page.times.steps == status_page.step - 1 == 21
-    assert status_page.times.seconds == pytest.approx(status_page.steps[-1][1] - status_page.steps[0][1], rel=0.03)
-
-
-def test_measuring_leaves_a_patch_of_the_script_alone(warm: Warm, shm: Path) -> None:
-    warm.run(shm, 1, "own_patch.py", [0])

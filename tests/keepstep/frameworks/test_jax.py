@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import subprocess
 import sys
+from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
 
@@ -55,34 +56,31 @@ def test_flax_and_optax_resume_exactly_also_with_other_ranks(shm: Path, tmp_path
         assert one.wait([0])[0]["step=4"].split()[0] == straight[0]["step=4"].split()[0]
 
 
-def test_a_rank_may_be_late_for_the_first_step(shm: Path) -> None:
+@pytest.fixture
+def two_ranks(shm: Path) -> Iterator[Group]:
     group = Group(shm, 2, KEEPSTEP_FRAMEWORK="jax")
-    try:
-        group.start("jax_late.py")
-        group.wait([0, 0])
-    finally:
-        group.end()
+    yield group
+    group.end()
 
 
-@pytest.mark.parametrize(("args", "code"), [("1/0 shutdown", 1), ("sys.exit(3) shutdown", 3), ("sys.exit('bad')", 1), ("pass", 0)])
-def test_a_rank_that_fails_does_not_wait_for_the_others(shm: Path, args: str, code: int) -> None:
-    group = Group(shm, 2, KEEPSTEP_FRAMEWORK="jax")
-    try:
-        group.start("jax_fails.py", *args.split())
-        if code:
-            assert group.processes[1].wait(60) == code
-        else:
-            group.wait([0, 0])
-    finally:
-        group.end()
+def test_a_rank_may_be_late_for_the_first_step(two_ranks: Group) -> None:
+    two_ranks.start("jax_late.py")
+    two_ranks.wait([0, 0])
 
 
-@pytest.mark.parametrize("way", ["alone", *(way for way in ("local_batch", "mesh", "pmap"))])
-def test_ranks_that_train_separate_models_get_a_warning(shm: Path, way: str) -> None:
-    group = Group(shm, 2, KEEPSTEP_FRAMEWORK="jax")
-    try:
-        group.start("jax_joined.py", way)
-        group.wait([0, 0])
-    finally:
-        group.end()
-    assert {reason for _, reason, _ in read_notes(shm, ()).values()} == ({"StateNotSaved"} if way in ("alone", "local_batch") else set())
+@pytest.mark.parametrize(("args", "code"), [("1/0 shutdown", 1), ("sys.exit(3) shutdown", 3), ("sys.exit('bad')", 1)])
+def test_a_rank_that_fails_does_not_wait_for_the_others(two_ranks: Group, args: str, code: int) -> None:
+    two_ranks.start("jax_fails.py", *args.split())
+    assert two_ranks.processes[1].wait(60) == code
+
+
+def test_an_exit_that_the_script_has_caught_is_no_failure(two_ranks: Group) -> None:
+    two_ranks.start("jax_fails.py", "pass")
+    two_ranks.wait([0, 0])
+
+
+@pytest.mark.parametrize(("way", "warns"), [("alone", True), ("local_batch", True), ("mesh", False), ("pmap", False)])
+def test_ranks_that_train_separate_models_get_a_warning(two_ranks: Group, shm: Path, way: str, warns: bool) -> None:
+    two_ranks.start("jax_joined.py", way)
+    two_ranks.wait([0, 0])
+    assert {reason for _, reason, _ in read_notes(shm, ()).values()} == ({"StateNotSaved"} if warns else set())

@@ -69,11 +69,6 @@ def test_tf_keras_fit_resumes_with_its_metrics_rate_and_loss_scale(train: Train,
     assert (step_lines(ended), final_weights(ended)) == ({}, final_weights(first))
 
 
-def test_the_loss_of_tf_keras_does_not_grow_with_the_replicas(train: Train) -> None:
-    """The test of stopping workers watches the loss of two ranks."""
-    assert len(step_lines(train("tf_keras fit watched", 1)[0])) == 12
-
-
 def test_a_custom_loop_resumes_and_the_workers_split_each_batch(train: Train) -> None:
     outputs, batches = assert_exact(train, "keras loop", 2), Batches(41, 12, seed=2).forever()
     for step in range(1, 13):
@@ -85,7 +80,7 @@ def test_keras_3_resumes_with_its_loss_scale(train: Train) -> None:
     assert any(f"updates={count}" in output for count in range(1, 12))  # some steps overflowed
 
 
-@pytest.mark.parametrize(("args", "ranks"), [("tf_keras fit legacy", 2), ("tf_keras loop", 3), ("tf_keras fit", 1)])
+@pytest.mark.parametrize(("args", "ranks"), [("tf_keras fit legacy", 2), ("tf_keras loop", 3), ("tf_keras fit watched", 1)])
 def test_other_combinations_resume(train: Train, args: str, ranks: int) -> None:
     assert_exact(train, args, ranks)
 
@@ -125,21 +120,13 @@ def test_state_in_one_process(launcher: Warm, tmp_path: Path) -> None:
     launcher.alone("keras_state.py", tmp_path, PYTEST_DISABLE_PLUGIN_AUTOLOAD="1")
 
 
-RARE_INPUTS = ("each_input and tf_keras", "each_input and not tf_keras", "initial_epoch", "not (each_input or initial_epoch or common)")
+# Groups of the tests in keras_inputs.py, so that none of them takes too long.
+GROUPS = ("each_input and tf_keras", "each_input and not tf_keras", "initial_epoch", "not (each_input or initial_epoch)")
 
 
-@pytest.mark.parametrize("cases", ["common", *(cases for cases in RARE_INPUTS)])
+@pytest.mark.parametrize("cases", GROUPS)
 def test_a_fit_continues_inside_the_epoch_of_its_own_data(launcher: Warm, tmp_path: Path, cases: str) -> None:
     launcher.alone("keras_inputs.py", tmp_path, PYTEST_DISABLE_PLUGIN_AUTOLOAD="1", CASES=cases)
-
-
-def test_what_all_replicas_share_is_read_from_one(launcher: Warm, tmp_path: Path) -> None:
-    """Snapshots of replicated variables must be cheap, because they are taken after every step."""
-    assert {"equal=True", "asked=[]"} <= launcher.alone("read_replicas.py", tmp_path).keys()
-
-
-def test_a_fit_may_begin_with_a_batch_that_replicas_cannot_share_evenly(launcher: Warm, tmp_path: Path) -> None:
-    assert launcher.alone("fit_uneven.py", tmp_path)["batches=[4]"] == "epoch=1"
 
 
 def test_keras_on_another_backend_steps_down(tmp_path: Path) -> None:

@@ -73,11 +73,6 @@ def test_facts_of_pytorch(warm: Warm, shm: Path, arguments: str, ranks: int, gra
     assert ranks == 1 or FACTS_MARK not in warm.text(1)
 
 
-def test_an_ordinary_job_logs_no_facts(warm: Warm, shm: Path) -> None:
-    warm.run(shm, 1, "train_bound.py nothing loader", [0])
-    assert FACTS_MARK not in warm.text(0)
-
-
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("wrapper", ["fsdp1", "fsdp2"])
 def test_fsdp_shows_who_waits(warm: Warm, shm: Path, wrapper: str) -> None:

@@ -53,7 +53,7 @@ def job(warm_trainers: Warm, shm: Path, tmp_path: Path) -> Job:
     return Job(warm_trainers, shm, tmp_path)
 
 
-@pytest.mark.exhaustive
+@exhaustive
 @pytest.mark.parametrize(
     ("options", "ranks", "kills"),
     [
@@ -91,7 +91,7 @@ def test_repeated_steps_and_a_restart_that_fails_early_leave_each_row_once(job: 
     assert results(job.run("", after=5)) == expected
 
 
-@pytest.mark.exhaustive
+@exhaustive
 @pytest.mark.parametrize(
     ("options", "ranks", "reason"),
     [
@@ -122,6 +122,7 @@ def test_a_torn_checkpoint_and_those_of_other_jobs_and_fits_are_passed_over(job:
     assert job.run("iterator")[0]["batches="] == "12"
 
 
+@exhaustive
 def test_a_checkpoint_that_the_script_overwrites_after_its_fit_is_passed_over(job: Job) -> None:
     job.run("iterator export")
     assert job.run("iterator")[0]["batches="] == "9"
@@ -148,6 +149,7 @@ def test_a_script_that_makes_our_calls_in_its_hooks_is_left_alone(job: Job) -> N
     assert results(outputs) == expected
 
 
+@exhaustive
 def test_training_goes_on_if_the_patch_for_the_log_breaks(job: Job) -> None:
     assert job.run("broken_log")[0]["batches="] == "12"
     assert "lightning.csv_history failed" in job.log

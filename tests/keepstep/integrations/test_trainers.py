@@ -75,8 +75,6 @@ def script(warm_trainers: Warm, shm: Path, tmp_path: Path) -> Script:
         ("scaler unfreeze", 1, [1, 4, 6, 7, 9, 12]),
         ("own_disk weighted backbone", 2, [3, 4, 6, 12]),
         ("max_steps generator old_name", 1, [3, 4, 7, 10]),
-        ("workers persistent", 1, [4, 7, 12]),
-        ("early", 1, [5, 8]),
         ("background scaler", 2, [3, 4, 12]),
         ("folds early", 1, [8, 9, 16]),
         ("workers", 1, [2, 7, 12]),

@@ -84,7 +84,7 @@ def test_a_checkpoint_from_elsewhere_may_be_ahead_of_the_snapshot(job: Job) -> N
     assert result(job.run("", after=1, START=str(earlier / "checkpoint-8"))) == result(straight)
 
 
-@pytest.mark.exhaustive
+@exhaustive
 @pytest.mark.parametrize(
     ("option", "ranks", "torn", "reason"),
     [
@@ -104,6 +104,7 @@ def test_it_falls_back_to_the_newest_whole_checkpoint_of_this_job(job: Job, opti
     assert first_step(job.run(option)) == 5
 
 
+@exhaustive
 def test_the_fallback_follows_a_new_output_dir_at_each_start(job: Job) -> None:
     def start(args: str, folder: str, generation: int) -> int:
         return first_step(job.run(f"finder {args}", OUT=str(job.home / folder), KEEPSTEP_GENERATION=str(generation)))
@@ -121,7 +122,7 @@ def test_it_starts_over_without_a_whole_checkpoint_of_this_job(job: Job) -> None
     assert first_step(job.run("finder guard")) == 1
 
 
-@pytest.mark.exhaustive
+@exhaustive
 @pytest.mark.parametrize(
     ("option", "level", "words"),
     [
@@ -152,7 +153,7 @@ def test_a_state_that_can_never_be_saved_resumes_from_the_trainers_checkpoint(jo
     assert first_step(job.run("projector")) == 7
 
 
-@pytest.mark.exhaustive
+@exhaustive
 def test_a_script_keeps_its_own_calls_around_a_trainer(job: Job) -> None:
     assert job.run("rounds")["rounds="] == "2"
     assert job.run("rounds", after=1)["rounds="] == "2"
@@ -160,6 +161,7 @@ def test_a_script_keeps_its_own_calls_around_a_trainer(job: Job) -> None:
     assert not StatusPage.open(NodeFiles(job.shm).status_page(0)).read().has_left_trainer
 
 
+@exhaustive
 def test_a_restart_passes_the_scripts_check_only_for_a_folder_that_was_empty(job: Job) -> None:
     job.run("guard kill:1")
     assert first_step(job.run("guard kill:2", after=1)) == 2

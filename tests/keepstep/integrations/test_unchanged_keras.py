@@ -36,7 +36,7 @@ def warnings(shm: Path) -> list[str]:
     return sorted(text for _, _, text in read_notes(shm, ()).values())
 
 
-@pytest.mark.parametrize("args", ["keras", *(args for args in ("keras mirrored", "tf_keras"))])
+@pytest.mark.parametrize("args", ["keras", "keras mirrored", "tf_keras"])
 def test_the_second_fit_resumes_and_the_job_says_what_may_differ(train: Train, shm: Path, args: str) -> None:
     _, alone = train(f"{args} twice", KEEPSTEP_CALLBACKS="0")
     assert not warnings(shm)

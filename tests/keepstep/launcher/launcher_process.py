@@ -74,9 +74,6 @@ if case == "thread": threading.Thread(target=lambda: (threading.main_thread().jo
 if case == "streams": print("out"); print("err", file=sys.stderr); os.system("echo child"); print(sys.stdin.read() == "")
 if case == "place": print(os.getcwd() == os.path.dirname(os.path.abspath(__file__)), os.getsid(0) == os.getpid(), os.environ["RANK"])
 if case == "clean": print(sorted(m for m in sys.modules if m.split(".")[0] in ("torch", "ray", "tensorflow", "sqlalchemy")))
-if case == "signals":
-    known = [signal.getsignal(s) for s in (signal.SIGINT, signal.SIGTERM, signal.SIGCHLD)]
-    print(known == [signal.default_int_handler, signal.SIG_DFL, signal.SIG_DFL])
 if case == "child":
     here, there = os.pipe()
     if os.fork() == 0: os.write(1, b"%d\n" % os.getpid()); os.close(there); time.sleep(600)
@@ -173,8 +170,8 @@ class Launched:
         with open(f"/proc/{self.process.pid}/task/{self.process.pid}/children") as file:
             return [int(pid) for pid in file.read().split()]
 
-    def reserve(self, rank: int) -> int:
-        """Waits until the launcher keeps one beside the rank with that pid."""
+    def wait_for_standby(self, rank: int) -> int:
+        """Return the pid of the standby beside the rank with that pid."""
         while True:
             if others := [pid for pid in self.children() if pid != rank]:
                 return others[0]

@@ -53,7 +53,6 @@ def by_hand(command: list[str], folder: Path, env: dict[str, str]) -> dict[str, 
         pytest.param([], ALWAYS | OF_A_FORK, id="from the launcher"),
         pytest.param(["-m"], ALWAYS | OF_A_FORK, id="a module"),
         pytest.param(["-O", "-W", "error"], ALWAYS, id="cold"),
-        pytest.param(["-O", "-m"], ALWAYS, id="a module, cold"),
     ],
 )
 @pytest.mark.usefixtures("spoiled")

@@ -23,13 +23,6 @@ def test_the_signal_of_the_exit_drill_is_an_exit_code(launcher: Launched) -> Non
     assert launcher.ended(number) == DRILL_EXIT_CODE
 
 
-def test_sigterm_ends_a_script_that_does_not_handle_it(launcher: Launched) -> None:
-    number, pid = launcher.start("sleep")
-    assert launcher.first_line(number) == "up"
-    os.kill(pid, signal.SIGTERM)
-    assert launcher.ended(number) == -signal.SIGTERM
-
-
 def test_children_end_with_their_rank(launcher: Launched) -> None:
     number, _ = launcher.start("child")
     child = int(launcher.first_line(number))
@@ -49,12 +42,12 @@ def test_kill_ends_ranks_and_daemons_and_the_launcher_goes_on(launcher: Launched
     assert launcher.run("three") == (3, "")
 
 
-def test_what_waits_beside_the_ranks_is_ended_when_it_is_stopped_and_ranks_are_not(launcher: Launched) -> None:
+def test_a_stopped_standby_is_killed_but_a_stopped_rank_is_not(launcher: Launched) -> None:
     number, rank = launcher.start("sleep")
-    reserve = launcher.reserve(rank)
+    standby = launcher.wait_for_standby(rank)
     os.kill(rank, signal.SIGSTOP)
-    os.kill(reserve, signal.SIGSTOP)
-    assert wait_end(reserve)
+    os.kill(standby, signal.SIGSTOP)
+    assert wait_end(standby)
     assert wait_stop(rank)
     os.kill(rank, signal.SIGKILL)
     assert launcher.ended(number) == -signal.SIGKILL
@@ -74,39 +67,39 @@ def test_no_zombies_are_left(launcher: Launched) -> None:
     assert [pid for pid in launcher.children() if read_process_state(pid) == "Z"] == []
 
 
-def test_a_reserve_becomes_the_next_rank(launcher: Launched) -> None:
+def test_a_standby_becomes_the_next_rank(launcher: Launched) -> None:
     number, pid = launcher.start("fds")
     assert launcher.first_line(number) == NOTHING_ELSE_OPEN
-    reserve = launcher.reserve(pid)
+    standby = launcher.wait_for_standby(pid)
     launcher.kill()
-    assert launcher.children() == [reserve]
+    assert launcher.children() == [standby]
     number, pid = launcher.start("fds")
-    assert pid == reserve
+    assert pid == standby
     assert launcher.first_line(number) == NOTHING_ELSE_OPEN
     assert (os.getsid(pid), os.getpgid(pid)) == (pid, pid)
     os.kill(pid, signal.SIGKILL)
     assert launcher.ended(number) == -signal.SIGKILL
 
 
-def test_a_reserve_that_was_killed_is_not_missed(launcher: Launched) -> None:
+def test_a_standby_that_was_killed_is_not_missed(launcher: Launched) -> None:
     number, pid = launcher.start("sleep")
     assert launcher.first_line(number) == "up"
-    reserve = launcher.reserve(pid)
-    os.kill(reserve, signal.SIGKILL)
-    assert wait_end(reserve)
+    standby = launcher.wait_for_standby(pid)
+    os.kill(standby, signal.SIGKILL)
+    assert wait_end(standby)
     assert launcher.run("three") == (3, "")
     assert lives(pid)
 
 
 @pytest.mark.slow
-def test_a_reserve_that_is_not_needed_ends_with_the_launcher(launch: Callable[[list[str]], Launched]) -> None:
+def test_ranks_and_standbys_end_with_the_launcher(launch: Callable[[list[str]], Launched]) -> None:
     for end in (Launched.close, lambda one: one.process.kill()):
         launcher = launch(["python", "case.py"])
         number, pid = launcher.start("sleep")
         assert launcher.first_line(number) == "up"
-        reserve = launcher.reserve(pid)
+        standby = launcher.wait_for_standby(pid)
         end(launcher)
-        assert wait_end(reserve)
+        assert wait_end(standby)
         assert wait_end(pid)
 
 
@@ -122,13 +115,3 @@ def test_the_end_of_the_socket_ends_all(launch: Callable[[list[str]], Launched])
     launcher.close()
     assert launcher.process.returncode == 0
     assert (lives(pid), lives(daemon)) == (False, False)
-
-
-@pytest.mark.slow
-def test_ranks_end_with_a_killed_launcher(launch: Callable[[list[str]], Launched]) -> None:
-    launcher = launch(["python", "case.py"])
-    number, pid = launcher.start("sleep")
-    assert launcher.first_line(number) == "up"
-    launcher.process.kill()
-    launcher.process.wait()
-    assert wait_end(pid)

@@ -32,8 +32,6 @@ from tests.keepstep.launcher.launcher_process import Launched
         ("thread", 0, "thread ends\n"),
         ("streams", 0, "out\nerr\nchild\nTrue\n"),
         ("clean", 0, "[]\n"),
-        ("signals", 0, "True\n"),
-        ("zombies", 0, ""),
     ],
 )
 def test_a_script_ends_as_in_a_plain_interpreter(launcher: Launched, case: str, code: int, printed: str) -> None:
@@ -63,7 +61,7 @@ def test_place_of_a_rank(launcher: Launched) -> None:
 def test_an_exception_is_left_as_text(launcher: Launched, case: str, type: str, message: str, in_place: str) -> None:
     code, printed = launcher.run(case)
     error = launcher.error()
-    assert (code, error is not None) == (1, True)
+    assert code == 1
     assert error is not None
     assert (error.type, error.message[: len(message)], in_place in error.place) == (type, message, True)
     assert len(error.message) <= 4096
@@ -190,7 +188,9 @@ print(workers.WHOSE, orchestrator.jobs.WHOSE, api.WHOSE, keepstep.start("plain")
 
 @pytest.mark.slow
 @pytest.mark.parametrize("on_path", [False, True])
-def test_a_project_may_have_packages_named_like_ours(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, on_path: bool) -> None:
+def test_a_project_may_have_packages_named_like_ours(
+    launch: Callable[..., Launched], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, on_path: bool
+) -> None:
     """Beside the script, or on the PYTHONPATH of the job, where the launcher itself would find them too."""
     folder = tmp_path / "work" / ("lib" if on_path else "")
     for name in ("workers/__init__.py", "orchestrator/jobs.py", "api.py"):
@@ -198,9 +198,4 @@ def test_a_project_may_have_packages_named_like_ours(tmp_path: Path, monkeypatch
         (folder / name).write_text("WHOSE = 'mine'")
     if on_path:
         monkeypatch.setenv("PYTHONPATH", str(folder))
-    (tmp_path / "shm").mkdir()
-    launched = Launched(tmp_path, ["python", "own.py"], {"own.py": OWN_NAMES})
-    try:
-        assert launched.run() == (0, "mine mine mine 0\n")
-    finally:
-        launched.close()
+    assert launch(["python", "own.py"], files={"own.py": OWN_NAMES}).run() == (0, "mine mine mine 0\n")

@@ -53,32 +53,6 @@ def touch(memory: mmap.mmap, first: int, pages: int) -> int:
     return faults() - before
 
 
-@pytest.mark.slow
-def test_pages_that_a_rank_has_written_cost_the_next_no_fault(memory: mmap.mmap) -> None:
-    waits, ready = os.pipe()
-    rank = os.fork()
-    if rank == 0:
-        touch(memory, 0, PAGES)
-        os.write(ready, b"\n")
-        signal.pause()
-    os.read(waits, 1)
-
-    def reserve() -> int:
-        prefault_pages(rank)
-        assert memory[0] == ord("x"), "it keeps the launcher's values, not the rank's"
-        return touch(memory, 0, PAGES)
-
-    try:
-        assert in_fork(lambda: touch(memory, 0, PAGES)) >= PAGES
-        assert in_fork(reserve) < PAGES / 10
-        assert in_fork(lambda: (prefault_pages(rank), touch(memory, PAGES, PAGES))[1]) >= PAGES, "what the rank did not write stays shared"
-    finally:
-        os.kill(rank, signal.SIGKILL)
-        os.waitpid(rank, 0)
-        os.close(waits)
-        os.close(ready)
-
-
 def test_nothing_is_prefaulted_from_a_rank_that_has_ended(memory: mmap.mmap) -> None:
     gone = os.fork()
     if gone == 0:

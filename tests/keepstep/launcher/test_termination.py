@@ -130,7 +130,7 @@ def test_a_helper_that_does_not_end_is_killed_with_the_grace(tmp_path: Path) -> 
             assert one.ranks.reports()[0].ended_at is None
             assert await one.ranks.stop(0) == []
             (report,) = await one.all_ended()
-            assert len(list_group_processes(one.context.spec.key)) == 1 + len(known(one)) - 1
+            assert len(list_group_processes(one.context.spec.key)) == len(known(one))
             return report
 
     report = asyncio.run(run())

@@ -1,13 +1,12 @@
 """A Keras script without any KeepStep call: an unbuilt model, arrays, and fits of 3 epochs with 2 steps.
 
-ARGS: the Keras package, then any of the words below, and ``kill:<epoch>`` or ``stop:<epoch>``. A second fit has the epochs 3 to 5.
+ARGS: the Keras package, then any of the words below, and ``kill:<epoch>``. A second fit has the epochs 3 to 5.
 """
 
 import importlib
 import os
 import signal
 import sys
-from pathlib import Path
 
 import numpy as np
 import tensorflow as tf
@@ -23,9 +22,8 @@ x = np.random.random((10, 2)).astype("float32")
 
 
 def begin_epoch(epoch, logs):
-    for fault, number in (("kill", signal.SIGKILL), ("stop", signal.SIGTERM)):
-        if f"{fault}:{epoch}" in options:
-            os.kill(os.getpid(), number)
+    if f"kill:{epoch}" in options:
+        os.kill(os.getpid(), signal.SIGKILL)
     if f"odd:{epoch}" in options:
         model.optimizer._variables.append(object())
     if f"grow:{epoch}" in options:
@@ -37,11 +35,6 @@ callbacks = [keras.callbacks.LambdaCallback(on_epoch_begin=begin_epoch)]
 with strategy.scope():
     first = keras.layers.Dense(3, name="other" if "renamed" in options else "first")
     model = keras.Sequential([first, keras.layers.Dropout(0.3 if "random" in options else 0.0), keras.layers.Dense(2)])
-if "torn" in options:
-    model.build((None, 2))
-    Path("backup").mkdir()
-    Path("backup/latest.weights.h5").write_text("torn")
-    callbacks.append(keras.callbacks.BackupAndRestore("backup"))
 losses = []
 for start in (0, 3) if "twice" in options else (0,):
     with strategy.scope():

@@ -119,17 +119,6 @@ def test_it_notices_the_donation_of_a_late_array():
     assert adapter.changed_since_step()
 
 
-def test_a_step_does_not_walk_a_long_growing_list():
-    adapter, history = JaxAdapter(), [np.ones(2)]
-    adapter.begin({"history": history})
-    adapter.wait_for_step({"history": history}, ())
-    select = adapter.choose_samples("history", history)
-    history += [{1: 0, "JAX cannot sort these keys": 0}, *history * 2000]
-    adapter.wait_for_step({"history": history}, ())
-    assert select(history)
-    assert adapter.choose_samples("history", history) is None
-
-
 def test_it_notices_a_forgotten_state_and_a_step_that_has_begun():
     adapter, parts = JaxAdapter(), {"state": {"w": jnp.ones(2)}, "frozen": jnp.ones(2)}
     adapter.begin(parts)

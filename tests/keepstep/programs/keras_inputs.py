@@ -132,12 +132,7 @@ def assert_unseeded_arrays_resume(**options):
     assert (epochs[0] != epochs[1]).any() or keras.__version__.startswith("3.16")  # it has one order for all epochs
 
 
-def test_common_dataset():
-    assert_exact("dataset", [6])
-    assert not warnings()
-
-
-def test_common_arrays_without_a_seed():
+def test_arrays_without_a_seed():
     assert_unseeded_arrays_resume(is_automatic=True)
 
 
@@ -176,7 +171,7 @@ def test_a_dataset_without_a_seed_warns_and_makes_no_more_updates():
 
 
 @pytest.mark.parametrize("seed", [None, 1])
-def test_common_random_orders_warn(seed):
+def test_random_orders_warn(seed):
     def risk(dataset):
         return FitInput({"x": dataset.prefetch(1)}, is_legacy=False).find_risk() or ""
 

@@ -42,7 +42,7 @@ validation = DataLoader(rows[:14], 7)
 while True:
     for _ in range(3 if source == "accumulating" else 1):
         loss = model(next(batches).to(run.device)).sum()
-        time.sleep(0.1 if bound in ("compute", f"rank-{run.rank}") else 0)
+        time.sleep(0.1 if bound == f"rank-{run.rank}" else 0)
         loss.backward()
     optimizer.step()
     if source == "validating" or run.steps == 2:

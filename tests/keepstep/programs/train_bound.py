@@ -2,7 +2,6 @@
 
 import contextlib
 import os
-import signal
 import sys
 import time
 
@@ -65,5 +64,3 @@ for batch in batches():
     run.step(loss=loss)
     if run.steps == STEPS:
         break
-if "killed" in options:
-    os.kill(os.getpid(), signal.SIGKILL)

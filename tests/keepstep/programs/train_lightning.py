@@ -84,14 +84,6 @@ class OddState(L.Callback):
         return {"share": fractions.Fraction(1, 3)}
 
 
-class LateOddState(OddState):
-    def setup(self, trainer, *_, **__):
-        self.trainer = trainer
-
-    def state_dict(self):
-        return super().state_dict() if fold == 0 and self.trainer.is_global_zero and self.trainer.global_step > 3 else {}
-
-
 class Reader(L.Callback):
     def on_load_checkpoint(self, *_):
         self.has_read = True
@@ -134,9 +126,7 @@ CALLBACKS = {
     "ema": lambda: L.callbacks.EMAWeightAveraging(decay=0.7, update_starting_at_step=3),
     "backbone": lambda: L.callbacks.BackboneFinetuning(1, lambda _: 1.3),
     "gradual": Gradual,
-    "finder": lambda: L.callbacks.LearningRateFinder(num_training_steps=3, update_attr=False),
     "odd_state": OddState,
-    "late_odd_state": LateOddState,
     "reader": Reader,
     "own_calls": OwnCalls,
 }

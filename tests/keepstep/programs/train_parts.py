@@ -1,6 +1,6 @@
 """A training with all that a real script holds: a scaler, an EMA, accumulation windows, named generators, loaders with workers.
 
-ARGS: steps; how run.step is called (``window``: once per window of three micro-batches, ``micro``: once per micro-batch, ``adrift``: so
+ARGS: steps; how run.step is called (``micro``: once per micro-batch, in windows of three, ``adrift``: so
 too, and ranks wait for each other at the end of a window only, ``single``: no accumulation);
 the loader (``batches``: under Batches, ``stateful``: torchdata's,
 ``workers``: under Batches in two processes); then ``kill:<rank>:<step>``, when all ranks have reached that step. Prints
@@ -76,25 +76,21 @@ def forever() -> Iterator[Any]:
 
 
 batches = forever() if LOADER == "stateful" else loader.forever()
-taken = []
 while run.steps < int(STEPS):
-    for micro in range(WINDOW) if CALLS == "window" else [run.steps % WINDOW]:
-        samples, x, y = next(batches)
-        taken += samples.tolist()
-        noise = torch.rand(1, generator=named["t"]).item() + named["n"].random() + named["p"].random()
-        last = micro == WINDOW - 1
-        with nullcontext() if last or CALLS == "micro" else model.no_sync():
-            loss = (model(x + 0.1 * noise) - y).square().mean() / WINDOW
-            scaler.scale(loss).backward()
-        if last:
-            scaler.step(optimizer)
-            scaler.update()
-            scheduler.step()
-            ema.update_parameters(net)
-            optimizer.zero_grad()
+    samples, x, y = next(batches)
+    noise = torch.rand(1, generator=named["t"]).item() + named["n"].random() + named["p"].random()
+    last = run.steps % WINDOW == WINDOW - 1
+    with nullcontext() if last or CALLS == "micro" else model.no_sync():
+        loss = (model(x + 0.1 * noise) - y).square().mean() / WINDOW
+        scaler.scale(loss).backward()
+    if last:
+        scaler.step(optimizer)
+        scaler.update()
+        scheduler.step()
+        ema.update_parameters(net)
+        optimizer.zero_grad()
     run.step(loss=loss)
-    print(f"step={run.steps} loss={loss.item():.9f} scale={scaler.get_scale()} samples={taken}", flush=True)
-    taken = []
+    print(f"step={run.steps} loss={loss.item():.9f} scale={scaler.get_scale()} samples={samples.tolist()}", flush=True)
     if any(fault.endswith(f":{run.steps}") for fault in FAULTS):
         dist.barrier()
         if f"kill:{run.rank}:{run.steps}" in FAULTS:

@@ -27,7 +27,7 @@ import keepstep.transformers
 library, *options = os.environ["ARGS"].split()
 L = pytorch_lightning if "old_name" in options else lightning.pytorch
 RANKS = int(os.environ["WORLD_SIZE"])
-WORKERS, PERSISTENT = 2 * ("workers" in options), "persistent" in options
+WORKERS = 2 * ("workers" in options)
 EPOCHS, MAX_STEPS = 3, 10 if "max_steps" in options else -1
 PARTS = {"elastic": True} if "elastic" in options else {}
 RATE, PATIENCE = (0.002, 50) if "new_settings" in options else (0.01, 1 if "early" in options else 100)
@@ -171,7 +171,6 @@ def with_lightning():
         max_steps=MAX_STEPS,
         accumulate_grad_batches=1 if "manual" in options else 2,
         val_check_interval=3 if "max_steps" in options else None,
-        num_sanity_val_steps=0 if PERSISTENT else 2,
         plugins=[L.plugins.MixedPrecision("16-mixed", "cpu", scaler)] if scaler else [],
         default_root_dir=os.environ["OUT"],
         logger=L.loggers.CSVLogger(os.environ["OUT"]),
@@ -181,7 +180,7 @@ def with_lightning():
         del trainer.callbacks[0]
     trainer.callbacks.append(diary := LightningDiary())
     generator = torch.Generator().manual_seed(5) if "generator" in options else None
-    loading = {"batch_size": 4, "num_workers": WORKERS, "persistent_workers": PERSISTENT, "generator": generator}
+    loading = {"batch_size": 4, "num_workers": WORKERS, "generator": generator}
     order = {"shuffle": "stream" not in options}
     if "weighted" in options:
         order = {"sampler": WeightedRandomSampler([1] * len(train), len(train), generator=torch.Generator().manual_seed(6))}
@@ -241,7 +240,6 @@ def with_transformers():
         load_best_model_at_end="early" in options or "exports" in options,
         save_total_limit=1 if "exports" in options else None,
         dataloader_num_workers=WORKERS,
-        dataloader_persistent_workers=PERSISTENT,
         auto_find_batch_size="finder" in options,
     )
     early = EarlyStoppingCallback(PATIENCE, 100)

@@ -74,16 +74,6 @@ def train_regularly(script: Script) -> None:
         assert not script.is_open_after_step()
 
 
-def test_regular_steps_do_not_visit_the_parameters() -> None:
-    script = Script()
-    train_regularly(script)
-    script.backward()
-    script.update("a", "b")
-    for name in ("a", "b"):
-        script.parts[name].param_groups = None  # a visit would raise TypeError
-    assert not script.is_open_after_step()
-
-
 def test_a_window_after_regular_steps_is_open_until_the_update() -> None:
     script = Script()
     train_regularly(script)

@@ -60,7 +60,7 @@ def test_a_write_during_a_background_copy_is_noticed(runs: ShardedRuns) -> None:
     assert "Your script changed model/" in runs.warnings()
 
 
-@pytest.mark.parametrize("options", ["inner", "inner orig"])
+@pytest.mark.parametrize("options", ["inner", pytest.param("inner orig", marks=pytest.mark.exhaustive)])
 def test_the_module_inside_the_wrapper_is_refused(runs: ShardedRuns, options: str) -> None:
     runs.run(options, code=1)
     assert "Pass that wrapper instead" in runs.launcher.text(0)

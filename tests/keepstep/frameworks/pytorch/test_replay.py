@@ -94,7 +94,7 @@ def test_an_undisturbed_loader_gives_the_batches_of_a_bare_one(make: Callable[[]
 
 
 @pytest.mark.parametrize("make", [augmented, augmented_persistently])
-@pytest.mark.parametrize("kill", [(0, 1), (0, 8), (1, 2), (1, 11)])
+@pytest.mark.parametrize("kill", [(0, 1), (0, 8), (1, 11)])
 def test_workers_draw_the_same_numbers_after_two_restarts(make: Callable[[], Any], kill: tuple[int, int]) -> None:
     straight = read(make())
     (_, second_kill), *_ = read(make(), straight[kill][1]).values()

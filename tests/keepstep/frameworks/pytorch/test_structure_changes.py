@@ -8,15 +8,11 @@ import numpy as np
 import pytest
 import torch
 
-from keepstep.frameworks.plain import PlainAdapter
 from keepstep.protocol.notes import read_notes
-from keepstep.protocol.rank_config import read_environment
 from keepstep.protocol.reasons import EventReason
-from keepstep.protocol.status_page import StatusPage
-from keepstep.run.api import Run
-from keepstep.run.training import describe_differences
 from tests.keepstep.frameworks.exact_resume import broken_and_uninterrupted
 from tests.keepstep.frameworks.torch_runs import torch_run
+from tests.keepstep.local_runs import plain_run, resumed_run
 from tests.keepstep.warm import Warm
 
 
@@ -63,28 +59,15 @@ def test_an_unregistered_optimizer_is_reported_once(shm: Path, capsys: pytest.Ca
 
 
 def test_the_step_is_known_before_restore_and_counts_from_zero_without_it(shm: Path) -> None:
-    def plain_run(restore: str = "null") -> Run:
-        StatusPage.create(shm / "board-0", 0, 0)
-        return Run(
-            read_environment({"KEEPSTEP_SHM": str(shm), "KEEPSTEP_SNAPSHOT_EVERY": "1", "KEEPSTEP_RESTORE": restore}), PlainAdapter()
-        )
-
-    first, after = plain_run(), '{"step": 2, "source": "memory", "staged": null}'
+    first = plain_run(shm)
     assert first.steps == 0
     first.restore(state=np.zeros(1))
     first.step(), first.step()
-    without, again = plain_run(after), plain_run(after)
+    without, again = resumed_run(shm, 2), resumed_run(shm, 2)
     assert without.steps == again.steps == 2
     without.step()
     assert without.steps == 1
     assert again.restore(state=None).step == again.steps == 2
-
-
-def test_differences_are_named_by_part() -> None:
-    before = {"model": {"a": (1,), "b": (2,), "lazy": None}, "optimizer": {"parameter group 0": 2}}
-    now = {"model": {"a": (3,), "c": (2,), "d": (2,), "lazy": (9,)}, "optimizer": {"parameter group 0": 2}}
-    assert describe_differences(before, now) == ["model gained c and 1 more", "model lost b", "model resized a"]
-    assert describe_differences(before, before) == []
 
 
 @pytest.mark.parametrize(

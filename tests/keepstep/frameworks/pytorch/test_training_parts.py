@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.keepstep.frameworks.exact_resume import broken_and_uninterrupted, trained
+from tests.keepstep.frameworks.exact_resume import broken_and_uninterrupted, newest_complete_step, trained
 from tests.keepstep.warm import Warm
 
 pytestmark = pytest.mark.exhaustive
@@ -17,10 +17,6 @@ pytestmark = pytest.mark.exhaustive
 def test_accumulation_windows_with_a_step_per_micro_batch(warm: Warm, shm: Path) -> None:
     straight = broken_and_uninterrupted(warm, shm, 2, 8, "train_parts.py STEPS micro workers", {4: 3, 7: 6})
     assert len({rest.split("scale=")[1].split()[0] for key, rest in straight[0].items() if key.startswith("step=")}) > 1
-
-
-def test_accumulation_windows_with_a_step_per_window(warm: Warm, shm: Path) -> None:
-    broken_and_uninterrupted(warm, shm, 2, 4, "train_parts.py STEPS window batches", {2: 2})
 
 
 def test_ranks_that_are_adrift_in_a_window_keep_a_step_in_common(warm: Warm, shm: Path) -> None:
@@ -48,3 +44,20 @@ def test_buckets_of_three_ranks_keep_their_order(warm: Warm, shm: Path) -> None:
     warm.run(shm, 3, "train_order.py 2", [0] * 3)
     resumed = warm.run(shm, 3, "train_order.py 5", [0] * 3, {"step": 2, "source": "memory", "staged": None})
     assert [trained(output) for output in resumed] == [{f"step={n}": straight[f"step={n}"] for n in (3, 4, 5)}] * 3
+
+
+FAILS_AFTER_SIX_STEPS = """
+import keepstep, torch
+run = keepstep.start()
+run.restore(weight=torch.ones(2))
+for _ in range(6):
+    run.step()
+raise RuntimeError("in the middle of a step")
+"""
+
+
+def test_an_exception_takes_no_last_snapshot(warm: Warm, shm: Path, tmp_path: Path) -> None:
+    (script := tmp_path / "fails.py").write_text(FAILS_AFTER_SIX_STEPS)
+    warm.run(shm, 1, str(script), [1], KEEPSTEP_SNAPSHOT_EVERY="4")
+
+    assert newest_complete_step(shm, 1) == 4

@@ -51,7 +51,9 @@ def why(folder: Path, command: list[str], files: dict[str, str], **environment: 
         pytest.param(["none.py"], {}, None, id="no script"),
     ],
 )
-def test_why(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, command: list[str], files: dict[str, str], reason: str | None) -> None:
+def test_only_an_option_or_a_shadowed_module_needs_a_new_interpreter(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, command: list[str], files: dict[str, str], reason: str | None
+) -> None:
     monkeypatch.chdir(tmp_path)
     found = why(tmp_path, command, files)
     assert found == reason if reason is None else reason in (found or "")

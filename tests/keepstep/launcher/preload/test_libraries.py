@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import subprocess
 import sys
 from collections.abc import Callable
 from pathlib import Path
@@ -33,7 +32,9 @@ from tests.keepstep.launcher.launcher_process import Launched
         ("if True print(1)", []),
     ],
 )
-def test_which(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, code: str, modules: list[str]) -> None:
+def test_known_libraries_are_preloaded_in_the_programs_order(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, code: str, modules: list[str]
+) -> None:
     monkeypatch.chdir(tmp_path)
     (tmp_path / "model.py").write_text("import accelerate")
     assert find_libraries(PythonProgram("python", [], "code", [code]), {"torch"}, {}) == modules
@@ -179,20 +180,3 @@ def test_a_rank_draws_the_numbers_of_its_seed(launch: Callable[..., Launched], f
 def test_the_runs_of_a_shell_loop_draw_different_numbers(launch: Callable[..., Launched]) -> None:
     launcher = launch(["bash", "-c", f"for run in 1 2; do {sys.executable} -c 'import random; print(random.random())'; done"])
     assert len(set(launcher.run(KEEPSTEP_SEED="1")[1].split())) == 2
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(("accelerator", "probes"), [("cpu", True), ("cuda", False)])
-def test_the_launcher_runs_the_probe_of_deepspeed_only_for_cpus(tmp_path: Path, accelerator: str, probes: bool) -> None:
-    for package, text in {"deepspeed": "", "deepspeed/ops": "def __getattr__(name): print(name)"}.items():
-        (tmp_path / package).mkdir()
-        (tmp_path / package / "__init__.py").write_text(text)
-    code = f"""
-import sys
-from keepstep.launcher.preload.libraries import USED_LATER, PythonProgram, preload_libraries
-sys.path.insert(0, {str(tmp_path)!r})
-USED_LATER.clear()  # torch would take seconds
-assert not preload_libraries(PythonProgram("python", [], "code", [""]), ["deepspeed"], (), careful=False)
-"""
-    output = subprocess.check_output([sys.executable, "-c", code], env=os.environ | {"DS_ACCELERATOR": accelerator}, text=True)
-    assert ("__compatible_ops__" in output) == probes

@@ -20,7 +20,7 @@ from tests.keepstep.local_runs import plain_run, resumed_run, store_checkpoint
 
 
 class Move(NamedTuple):
-    status_page: Any
+    board: Any
     following: Any
     facts: Any
 
@@ -47,7 +47,7 @@ def play(run: Any, last: int) -> list[Any]:
     while run.steps < last:
         history.extend(move(len(history)) for _ in range(300))
         ring.extend(history[-4:])
-        recent.append(ring[0].status_page * 2)
+        recent.append(ring[0].board * 2)
         player.moves.extend(history[-2:])
         run.step()
     return [ring, history, recent, player.moves]
