@@ -36,8 +36,8 @@ from keepstep.frameworks.pytorch.device import (
     get_torch_random_state,
     set_torch_random_state,
 )
-from keepstep.frameworks.pytorch.distributed import gloo_threads
 from keepstep.frameworks.pytorch.distributed.default_group import create_group
+from keepstep.frameworks.pytorch.distributed.gloo_threads import wait_for_gloo_threads
 from keepstep.frameworks.pytorch.distributed.process_groups import watch_collectives
 from keepstep.frameworks.pytorch.distributed.timeouts import lift_timeouts
 from keepstep.frameworks.pytorch.monitoring import measurements, sizes
@@ -603,7 +603,7 @@ class TorchAdapter(FrameworkAdapter):
         if self._has_created_group and dist.is_initialized():
             dist.destroy_process_group()
         # A thread of gloo that is still busy when Python shuts down would abort the process.
-        gloo_threads.wait_until_idle()
+        wait_for_gloo_threads()
 
     def _find_shared_weight_names(self, module: torch.nn.Module) -> frozenset[str]:
         """Return the names of the module's parameters that are equal on all ranks."""

@@ -1,9 +1,4 @@
-"""Keeps gloo's threads from aborting a rank that has finished its work.
-
-After a collective, such a thread frees the tensors, and needs the GIL to do so. If Python is
-shutting down by then, the process aborts with "terminate called without an active exception".
-``destroy_process_group`` does not wait for the threads while a model still uses the group.
-"""
+"""Keeps gloo's threads from aborting a rank that has finished its work."""
 
 from __future__ import annotations
 
@@ -13,13 +8,18 @@ from pathlib import Path
 
 from keepstep.system.process_stat import parse_process_stat
 
-POLL_S = 0.002
-LIMIT_S = 2.0
+GLOO_POLL_S = 0.002
+GLOO_LIMIT_S = 2.0
 
 
-def wait_until_idle() -> None:
-    """Release the GIL until gloo's threads sleep, at most for LIMIT_S."""
-    deadline = time.monotonic() + LIMIT_S
+def wait_for_gloo_threads() -> None:
+    """Release the GIL until gloo's threads sleep, at most for GLOO_LIMIT_S.
+
+    After a collective, such a thread frees the tensors, and needs the GIL to do so. If Python is
+    shutting down by then, the process aborts with "terminate called without an active exception".
+    ``destroy_process_group`` does not wait for the threads while a model still uses the group.
+    """
+    deadline = time.monotonic() + GLOO_LIMIT_S
     previous_states: list[str] = []
     while (states := _read_gloo_thread_states()) and time.monotonic() < deadline:
         # Demand two equal readings without a running ("R") thread. One is not enough, because a
@@ -27,7 +27,7 @@ def wait_until_idle() -> None:
         if states == previous_states and "R" not in states:
             return
         previous_states = states
-        time.sleep(POLL_S)
+        time.sleep(GLOO_POLL_S)
 
 
 def _read_gloo_thread_states() -> list[str]:

@@ -1,8 +1,6 @@
 """The position in a loader from ``accelerator.prepare``.
 
-It resumes like the loader of a trainer: a ``DataPosition`` skips the used batches of the epoch. A
-"native" state is one that accelerate has saved without KeepStep. accelerate resumes from that by
-itself.
+It resumes like the loader of a trainer: a ``DataPosition`` skips the used batches of the epoch.
 """
 
 from __future__ import annotations
@@ -20,7 +18,11 @@ from keepstep.state.tree import StateError
 
 
 class PreparedPosition(LoaderPosition):
-    """Takes over the loader's ``__iter__``, ``state_dict`` and ``load_state_dict``."""
+    """The position in a loader from ``accelerator.prepare``.
+
+    It takes over the loader's ``__iter__``, ``state_dict`` and ``load_state_dict``. A "native"
+    state is one that accelerate has saved without KeepStep, and resumes from by itself.
+    """
 
     def __init__(self, loader: Any, warn: Callable[[str], None], replay: DataPosition) -> None:
         if not PREPARED_LOADER.fits(DataLoaderAdapter=loader):

@@ -47,7 +47,7 @@ class OptimizerTensorFinder:
 
         The result also says which of them have an alias. ``parts`` are the objects that the script
         has passed to ``run.restore``. The ``engine_tensors`` belong to DeepSpeed, and never count
-        as aliased: only DeepSpeed has aliases of them, and ``update_hooks`` announces its writes.
+        as aliased: only DeepSpeed has aliases of them, and our hooks announce its writes.
         """
         # A ZeroRedundancyOptimizer keeps this rank's state in an inner optimizer.
         optimizers = [
