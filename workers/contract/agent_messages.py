@@ -262,7 +262,7 @@ class AgentStatus:
     # Who is to blame for ``problem``, as far as one node can tell.
     problem_kind: FailureClass = FailureClass.UNKNOWN
     fenced_generation: int = -1  # generations up to this one were stopped and never start again
-    # ``active_nodes_hash`` of the one by which it has sorted its snapshots; None while ranks run.
+    # Of the active nodes for which it has sorted its snapshots; None while ranks run.
     active_nodes_hash: int | None = None
     peer_address: PeerAddress = field(kw_only=True)  # this agent's port
     broken_links: tuple[BrokenLink, ...] = ()
@@ -379,3 +379,7 @@ class CatalogEntry:
     abandoned: bool = False  # according to a rollback's mark in storage
     attempt: int = field(default=0, compare=False)
     generation: int = field(default=0, compare=False)
+
+    @property
+    def is_damaged(self) -> bool:
+        return self.problem is not None and self.problem.why is RestoreRejection.DAMAGED

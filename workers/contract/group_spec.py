@@ -221,6 +221,11 @@ class GroupSpec:
         return list_node_counts(self.framework, self.resources.nodes, self.resources.min_nodes)
 
     @property
+    def first_step(self) -> int:
+        """The step at which the job began: that of another job's checkpoint, or 0."""
+        return self.origin.step if self.origin else 0
+
+    @property
     def in_container(self) -> bool:
         return self.runtime is not None and self.runtime.image is not None
 

@@ -441,7 +441,7 @@ class CheckpointRecord:
     write_seconds: float
     finite: bool = True  # False: metrics were NaN or infinite at this step
     ruined: bool = False  # NaN has spread through its arrays, or a rollback has abandoned it
-    # Of ``bytes``, shared with other checkpoints; only its event keeps this.
+    # Of ``bytes``, shared with other checkpoints. The database does not keep this.
     frozen_bytes: int = field(default=0, compare=False)
 
 

@@ -350,7 +350,7 @@ class Coordinator:
         If it returns early, the policy repeats the action as long as that is needed.
         """
         spec = self.group.spec
-        statuses = [agent.status for agent in self._observation().agents if agent.status]
+        statuses = self._observation().statuses
         # The addresses of all active nodes. Only these may connect to the ranks.
         hosts = tuple(sorted({address for status in statuses for address in status.addresses}))
         # This finds the checkpoint that the script has written itself, if it needs one.
@@ -380,9 +380,7 @@ class Coordinator:
         gap_s = measure_failure_gap(self.group, self.group.history.failures)
         order = replace(order, peers=peers, arguments=resume_arguments, failure_gap_s=gap_s)
         # Each node gets the addresses of the agents with which it exchanges snapshots and parity.
-        addresses = [
-            agent.status.peer_address for agent in self._observation().agents if agent.status
-        ]
+        addresses = [status.peer_address for status in self._observation().statuses]
         orders = build_launch_orders(order, spec, addresses)
         await self._send_launches(dict(zip(spec.active_indexes, orders, strict=True)), hosts)
 

@@ -134,10 +134,6 @@ class AgentPool:
         for index in members - self._watchers.keys():
             self._watchers[index] = asyncio.create_task(self._watch(index))
 
-    @property
-    def _heartbeat_s(self) -> float:
-        return heartbeat_s(len(self._spec.value.nodes))
-
     async def _watch(self, index: int) -> None:
         """Poll one agent until the group closes or the node is lost.
 
@@ -184,7 +180,7 @@ class AgentPool:
         Raises TimeoutError if the answer is late, and Ray's errors.
         """
         last_status = self.observations[index].status
-        wait_s = self._heartbeat_s
+        wait_s = heartbeat_s(len(self._spec.value.nodes))
         last_version = last_status.version if last_status else 0
         status = await asyncio.wait_for(
             agent.poll.remote(self.term, last_version, wait_s), wait_s + POLL_S

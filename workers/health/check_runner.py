@@ -13,6 +13,7 @@ from importlib.util import find_spec
 
 from keepstep.system.accelerators.vendors import NVIDIA, detect_vendor
 from workers.contract.health import CheckLevel, CheckResult, CheckStatus
+from workers.contract.machines import LOOPBACK
 from workers.health.child_client import ChildCallError, ProbeProcess
 from workers.health.rules import HealthConfig
 from workers.network.tcp_ports import PortBlock
@@ -20,7 +21,6 @@ from workers.network.tcp_ports import PortBlock
 # Functions in checks/suite.py.
 SOLO_CHECKS = ("launch", "matrix", "memory", "disk", "shared_memory", "storage", "gpu")
 CHECKS = (*SOLO_CHECKS, "all_reduce", "network")
-LOOPBACK = "127.0.0.1"
 # If one rank could not take part, the errors of the others prove nothing.
 _PRECEDENCE = (CheckStatus.SKIPPED, CheckStatus.UNKNOWN, CheckStatus.FAILED, CheckStatus.PASSED)
 

@@ -100,8 +100,7 @@ def set_preparing(group: Group, preparing: str, now: float) -> Group:
     ends. Later it is part of a recovery or a move.
     """
     begins_or_ends = bool(preparing) != bool(group.preparing)
-    has_launched = group.generation.number >= group.spec.first_generation
-    if begins_or_ends and not has_launched and not group.time_account.closed:
+    if begins_or_ends and not group.has_launched and not group.time_account.closed:
         group = replace(group, time_account=_settle_pending(group, group.time_account, now))
     return group if preparing == group.preparing else replace(group, preparing=preparing)
 
@@ -324,8 +323,7 @@ def _guess_pending_bucket(group: Group, account: TimeAccount) -> Bucket:
     first step, while its ranks are being stopped, and while they train.
     """
     generation = group.generation.number
-    has_launched = generation >= group.spec.first_generation
-    if group.preparing and not has_launched and not group.spec.follows_failure:
+    if group.preparing and not group.has_launched and not group.spec.follows_failure:
         return Bucket.PREPARING
     is_interrupted = any(incident.generation >= generation for incident in group.history.incidents)
     if is_interrupted or (group.ending and group.ending.outcome is Outcome.LOST):

@@ -17,6 +17,7 @@ from workers.policy.model.observation import (
     GroupObservation,
     find_storage_problem,
     is_copying_files,
+    list_responding_statuses,
     measure_idle_s,
 )
 from workers.policy.model.states import Ending, Launching
@@ -240,10 +241,7 @@ def _must_await_upload(group: Group, observation: GroupObservation, now: float) 
     has_time = any(now < shutdown.deadline for shutdown in observation.shutdowns.values())
     if is_canceled or (must_free_nodes and not has_time):
         return False
-    retrying = (
-        agent for agent in observation.agents if agent.status and agent.status.retries_files
-    )
-    return any(agent.missing_since is None and not agent.node_lost for agent in retrying)
+    return any(status.retries_files for status in list_responding_statuses(observation))
 
 
 def await_files(group: Group, observation: GroupObservation, now: float) -> GroupDecision | None:

@@ -160,10 +160,7 @@ def read_disks(folders: dict[str, str]) -> dict[str, dict[str, HostValues]]:
 
 
 def _refuses_files(folder: str) -> bool:
-    """Return whether the file system refuses to create a nameless file in ``folder``.
-
-    A file system that shut down after an error may still claim to be writable.
-    """
+    """Return whether the file system refuses to create a nameless file in ``folder``."""
     try:
         os.close(os.open(folder, os.O_TMPFILE | os.O_WRONLY, 0o600))
     except OSError as error:

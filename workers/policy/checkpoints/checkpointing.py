@@ -16,9 +16,6 @@ To pin a snapshot is to keep its rank from overwriting it.
 
 from __future__ import annotations
 
-from dataclasses import replace
-from typing import Any
-
 from keepstep.protocol.reasons import EventReason
 from workers.contract.agent_messages import AgentStatus
 from workers.contract.messages import CheckpointRecord
@@ -100,7 +97,7 @@ def decide_checkpointing(
     checkpoint back, unpin what is no longer needed, save the pinned step, or request a new
     checkpoint if one is due.
     """
-    statuses = [agent.status for agent in observation.agents if agent.status is not None]
+    statuses = observation.statuses
     # While ranks pause, checkpoints go on only if the pause asks for one.
     state = group.state
     takes_checkpoints = isinstance(state, Training) or (isinstance(state, Pausing) and state.save)
@@ -115,7 +112,7 @@ def decide_checkpointing(
     # Skip a step whose replicas may differ between ranks, or whose weights may be NaN. Setting
     # ``missed`` makes the group request a later step instead.
     if step is not None and (group.mixes_replicas or is_nan_in_doubt(group, step)):
-        return _with_checkpointing(group, missed=True), _plan_unpin({step})
+        return group.with_checkpointing(missed=True), _plan_unpin({step})
     # After a failed save, or while storage hangs, release pinned steps instead of saving them.
     must_back_off = now < group.checkpointing.retry_at or observation.storage_hangs
     pins = stale_pins if step is None else {step}
@@ -154,7 +151,7 @@ def _request_if_due(
     step = choose_checkpoint_step(group, ranks, group.checkpointing.asked, now, missed=can_make_up)
     if step is None:
         return group, ()
-    group = _with_checkpointing(group, asked=(group.generation.number, step), missed=False)
+    group = group.with_checkpointing(asked=(group.generation.number, step), missed=False)
     return group, (RequestCheckpoint(step),)
 
 
@@ -173,14 +170,11 @@ def _record_missed_step(group: Group, now: float, step: int) -> Group:
         "snapshot"
     )
     if not group.checkpointing.failures:  # after a failed save, this guess would hide the error
-        group = _add_event_once(
-            group,
-            now,
-            EventReason.CHECKPOINT_FAILED,
-            f"step {step} was not saved: {why}. KeepStep saves a later step",
+        group = _warn_once(
+            group, now, f"step {step} was not saved: {why}. KeepStep saves a later step"
         )
     was_requested = group.checkpointing.asked == (group.generation.number, step)
-    return _with_checkpointing(group, missed=not was_requested)
+    return group.with_checkpointing(missed=not was_requested)
 
 
 def plan_read_back(group: Group) -> VerifyCheckpoint | None:
@@ -246,7 +240,7 @@ def _apply_saved(group: Group, result: CheckpointSaved, now: float) -> GroupWith
     if result.late and group.ending is None and not may_commit:
         return group, (PruneCheckpoints((record.url,)),)
     # A success ends the backoff after failed saves.
-    group = _with_checkpointing(group, failures=0, retry_at=0.0, missed=False)
+    group = group.with_checkpointing(failures=0, retry_at=0.0, missed=False)
     if group.state.storage_wait is not None and may_commit:  # storage works again
         group = group.with_state(storage_wait=None, since=now)
     if any(known.url == record.url for known in group.inventory.checkpoints):
@@ -281,18 +275,13 @@ def _apply_read_back(group: Group, result: CheckpointVerified, now: float) -> Gr
     if damage is None:
         urls_to_remove = plan_pruning(group, url, result.found)
     tasks = (PruneCheckpoints(urls_to_remove),) if urls_to_remove else ()
-    return _with_checkpointing(group, read_back=url), tasks
+    return group.with_checkpointing(read_back=url), tasks
 
 
 def _apply_pruned(group: Group, result: CheckpointsPruned, now: float) -> Group:
     """Record which checkpoints retention has removed, and warn about those that it could not."""
     for problem in result.stuck:
-        group = _add_event_once(
-            group,
-            now,
-            EventReason.CHECKPOINT_FAILED,
-            f"{problem}. KeepStep tries again after each checkpoint",
-        )
+        group = _warn_once(group, now, f"{problem}. KeepStep tries again after each checkpoint")
     pruned = (*group.inventory.pruned, *result.urls)[-KEPT_RECORDS:]
     # Forget old records of removed checkpoints, or each save and report would carry them.
     forgotten = {c.url for c in group.inventory.checkpoints[:-RECENT_RECORDS]}.intersection(pruned)
@@ -332,7 +321,7 @@ def _apply_task_failure(group: Group, failed: TaskFailed, now: float) -> Group:
                 f"a drill damaged {url}, but reading it back failed: {failed.problem}",
             )
         case VerifyCheckpoint(url):
-            return _with_checkpointing(group, read_back=url).with_event(
+            return group.with_checkpointing(read_back=url).with_event(
                 now,
                 EventReason.CHECKPOINT_FAILED,
                 f"old checkpoints were not removed: {failed.problem}",
@@ -341,12 +330,7 @@ def _apply_task_failure(group: Group, failed: TaskFailed, now: float) -> Group:
         case NameDifference():
             return group
         case PruneCheckpoints():
-            return _add_event_once(
-                group,
-                now,
-                EventReason.CHECKPOINT_FAILED,
-                f"old checkpoints were not removed: {failed.problem}",
-            )
+            return _warn_once(group, now, f"old checkpoints were not removed: {failed.problem}")
 
 
 def _apply_failed_save(group: Group, task: SaveCheckpoint, failed: TaskFailed, now: float) -> Group:
@@ -358,15 +342,15 @@ def _apply_failed_save(group: Group, task: SaveCheckpoint, failed: TaskFailed, n
     text = f"step {task.step}: {failed.problem}"
     # ``unwanted``: the generation ended first. ``unusable``: a snapshot was damaged or gone.
     if not failed.unwanted:
-        group = _with_checkpointing(group, failed=(task.generation, task.step))
+        group = group.with_checkpointing(failed=(task.generation, task.step))
     if not (failed.unwanted or failed.unusable):
         failures = group.checkpointing.failures + 1
-        group = _with_checkpointing(
-            group, failures=failures, retry_at=now + checkpoint_backoff_s(failures)
+        group = group.with_checkpointing(
+            failures=failures, retry_at=now + checkpoint_backoff_s(failures)
         )
     # Storage may be full, and only a read-back lets old checkpoints go. So repeat a failed one.
     if all(check.url != group.checkpointing.read_back for check in group.inventory.checks):
-        group = _with_checkpointing(group, read_back=None)
+        group = group.with_checkpointing(read_back=None)
     state = group.state
     if task.last and isinstance(state, Saving):
         if failed.unusable:
@@ -381,12 +365,9 @@ def _apply_failed_save(group: Group, task: SaveCheckpoint, failed: TaskFailed, n
     return group if failed.unwanted else group.with_event(now, EventReason.CHECKPOINT_FAILED, text)
 
 
-def _with_checkpointing(group: Group, **changes: Any) -> Group:
-    return replace(group, checkpointing=replace(group.checkpointing, **changes))
-
-
-def _add_event_once(group: Group, now: float, reason: EventReason, text: str) -> Group:
-    """Add an event, unless this generation has the same one already."""
+def _warn_once(group: Group, now: float, text: str) -> Group:
+    """Add the event CheckpointFailed, unless this generation has the same one already."""
+    reason = EventReason.CHECKPOINT_FAILED
     is_recorded = any(
         (event.reason, event.message, event.generation) == (reason, text, group.generation.number)
         for event in group.event_log.events

@@ -75,8 +75,7 @@ def mark_save_as_tried(group: Group, observation: GroupObservation) -> Group:
     step = find_unsaved_step(group, observation)
     if step is None:
         return group
-    checkpointing = replace(group.checkpointing, failed=(group.generation.number, step))
-    return replace(group, checkpointing=checkpointing)
+    return group.with_checkpointing(failed=(group.generation.number, step))
 
 
 def save_final_checkpoint(

@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from itertools import dropwhile
 
-from workers.contract.agent_messages import CatalogEntry, RestoreRejection
+from workers.contract.agent_messages import CatalogEntry
 from workers.policy.model.group import Group
 from workers.policy.model.states import Restoring
 
@@ -28,11 +28,7 @@ def plan_pruning(group: Group, newest: str, found: Sequence[CatalogEntry]) -> tu
     if newest in abandoned:
         return ()
     entries = [entry for entry in found if not group.has_abandoned(entry)]
-    damaged = group.inventory.damaged_urls | {
-        entry.url
-        for entry in entries
-        if entry.problem is not None and entry.problem.why is RestoreRejection.DAMAGED
-    }
+    damaged = group.inventory.damaged_urls | {entry.url for entry in entries if entry.is_damaged}
     # Once the ranks train, they no longer need the restored checkpoint.
     is_restoring = not group.generation.has_progressed
     restored_url = group.restore.url if group.restore is not None and is_restoring else None

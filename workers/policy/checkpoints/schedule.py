@@ -135,8 +135,6 @@ def choose_future_step(ranks: Sequence[RankReport]) -> int:
 
 def checkpoint_backoff_s(failures: int) -> float:
     """Return the seconds to wait for the next checkpoint after this many failures in a row."""
-    if not failures:
-        return 0.0
     doublings = min(failures, 10) - 1  # limited, so that the power cannot overflow
     return min(RETRY_S * 2.0**doublings, RETRY_MAX_S)
 
@@ -158,10 +156,8 @@ def has_restart_skipped_checkpoint(group: Group) -> bool:
     if restore is None or restore.url is not None or not isinstance(every_steps, int):
         return False
     due_step = restore.step // every_steps * every_steps
-    # This is the newest checkpoint of this attempt, or else that of the earlier attempts.
-    stored_step = group.checkpoint_step or group.spec.committed_step
     asked_generation, _ = group.checkpointing.asked
-    return due_step > stored_step and asked_generation < group.generation.number
+    return due_step > group.stored_step and asked_generation < group.generation.number
 
 
 def checkpoint_interval_s(group: Group, now: float) -> float | None:

@@ -10,7 +10,7 @@ that has been warned about NaN and trains on, because of ``restart.divergence: w
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 
 from keepstep.protocol.reasons import EventReason, Reason
 from workers.contract.messages import FailureClass, RankReport
@@ -255,20 +255,20 @@ def _handle_nan(group: Group, nan: _NanFinding, now: float) -> Transition:
         text = f"{nan.evidence}. The job goes on, because it has `restart.divergence: warn`"
         return group.with_event(now, EventReason.DIVERGED, text, nan.rank)
     # If a checkpoint was skipped because of the NaN, the repeated steps will make up for it.
-    group = replace(group, checkpointing=replace(group.checkpointing, missed=False))
+    group = group.with_checkpointing(missed=False)
     if not (group.is_training or group.is_finishing):  # the ranks are being stopped anyway
         text = f"{nan.evidence}. KeepStep gives up the steps since the last good checkpoint"
         group = group.with_event(now, EventReason.DIVERGED, text, nan.rank)
         return abandon_states(group, verdict.cause, good_step, nan.step)
     if not _has_snapshots(group):
         why = "KeepStep has no snapshots of it, so it cannot roll back"
-        return stop_ruined(group, now, verdict, good_step, Reason.NON_FINITE, why)
+        return stop_ruined(group, now, verdict, good_step, why)
     if has_tried_rollback(group, verdict.cause, nan.step):
         why = (
             "a rollback has not helped. Check the data and the learning rate there. "
             "If you expect NaN, set restart.divergence=warn"
         )
-        return stop_ruined(group, now, verdict, nan.step - 1, Reason.NON_FINITE, why)
+        return stop_ruined(group, now, verdict, nan.step - 1, why)
     text = (
         f"{nan.evidence}. KeepStep goes back to an earlier checkpoint and tries once more. "
         "If the NaN returns, the job stops"

@@ -31,7 +31,11 @@ from workers.policy.model.causes import FailureCause
 from workers.policy.model.checkpoint_actions import DifferenceNamed, NameDifference
 from workers.policy.model.group import Group, GroupDecision, Stop, wait
 from workers.policy.model.membership import GRANT_S
-from workers.policy.model.observation import GroupObservation, list_state_holders
+from workers.policy.model.observation import (
+    GroupObservation,
+    list_responding_statuses,
+    list_state_holders,
+)
 from workers.policy.model.replica_state import ReplicaDifference
 from workers.policy.model.states import Gathering, Stopping
 
@@ -126,11 +130,7 @@ def _list_comparable(group: Group, observation: GroupObservation) -> list[RanksB
         for digest, ranks in agent.status.replicas if agent.status else ():
             if digest.generation == generation:
                 by_step[digest.step].setdefault(digest, []).extend(ranks)
-    have_ranks_stopped = all(
-        agent.status.stopped
-        for agent in observation.agents
-        if agent.status and agent.missing_since is None and not agent.node_lost
-    )
+    have_ranks_stopped = all(status.stopped for status in list_responding_statuses(observation))
     return [
         digests
         for _, digests in sorted(by_step.items())

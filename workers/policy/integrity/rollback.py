@@ -73,9 +73,9 @@ def roll_back(
 
 
 def stop_ruined(
-    group: Group, now: float, verdict: FailureVerdict, good_step: int, reason: Reason, why: str
+    group: Group, now: float, verdict: FailureVerdict, good_step: int, why: str
 ) -> Stop:
-    """Fail the job without saving its state, and say how to continue from a good one.
+    """Fail the job for NaN without saving its state, and say how to continue from a good one.
 
     All states after ``good_step`` are abandoned. ``why`` says why no rollback follows.
     """
@@ -89,9 +89,9 @@ def stop_ruined(
     retry_step = group.checkpoint_step or restored_step
     retry = f"keepstep retry {group.spec.job_id}"
     # Name a step only if the job has a good checkpoint after its start.
-    command = f"{retry} --step {retry_step}" if retry_step > _first_step(group) else retry
+    command = f"{retry} --step {retry_step}" if retry_step > group.spec.first_step else retry
     why = f"{why}. To continue, run `{command}`, and add your fix with --set or --working-dir"
-    return stop_without_saving(group, now, verdict, Outcome.FAILED, reason, why)
+    return stop_without_saving(group, now, verdict, Outcome.FAILED, Reason.NON_FINITE, why)
 
 
 def stop_without_saving(
@@ -111,11 +111,6 @@ def _build_incident(group: Group, verdict: FailureVerdict, now: float) -> Incide
     return new_incident(group, verdict, blamed.node_id if blamed else verdict.node, now)
 
 
-def _first_step(group: Group) -> int:
-    """Return the step at which the job began: that of another job's checkpoint, or 0."""
-    return group.spec.origin.step if group.spec.origin else 0
-
-
 def abandon_states(group: Group, cause: FailureCause, good_step: int, bad_step: int) -> Group:
     """Record a rollback that gives up all snapshots and checkpoints after ``good_step``.
 
@@ -126,7 +121,7 @@ def abandon_states(group: Group, cause: FailureCause, good_step: int, bad_step: 
         cause.value,
         group.spec.attempt,
         group.generation.number,
-        max(good_step, _first_step(group)),
+        max(good_step, group.spec.first_step),
         bad_step,
     )
     group = keep_good_checkpoint(group, rollback.good_step)
@@ -169,7 +164,7 @@ def record_rollback_target(group: Group, restore: RestoreOrder, now: float) -> G
     if not group.is_rolling_back:
         return group
     text = f"going back to the checkpoint of step {restore.step}"
-    if restore.step <= _first_step(group):
+    if restore.step <= group.spec.first_step:
         text = (
             "the job has written no good checkpoint, so it goes back to its start at step "
             f"{restore.step} and repeats all its steps"

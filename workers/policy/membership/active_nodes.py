@@ -7,7 +7,7 @@ with empty memory. Before it is granted, a free node may be a reserve: its agent
 group can neither count on it nor use it.
 
 ``group.spec.nodes`` are the active nodes. A draining node still works, but the job should leave it.
-An ``unwanted`` one seems slow or keeps failing. To shun a node is to ask the server not to grant it
+A suspect one seems slow or keeps failing. To shun a node is to ask the server not to grant it
 again for a while.
 """
 
@@ -294,14 +294,13 @@ def _count_missing_nodes(group: Group) -> int:
 
     Negative: spares are left over.
     """
-    membership = group.membership
-    staying = [
-        place
-        for place in group.spec.nodes
-        if place.index not in membership.lost and place.index not in membership.draining
-    ]
     full_size = list_allowed_sizes(group)[0]
-    return full_size - len(staying) - len(membership.spares)
+    return full_size - len(_list_staying_nodes(group)) - len(group.membership.spares)
+
+
+def _list_staying_nodes(group: Group) -> list[NodePlace]:
+    going = group.membership.lost | group.membership.draining
+    return [place for place in group.spec.nodes if place.index not in going]
 
 
 def _count_wanted_spares(group: Group) -> int:
@@ -364,11 +363,7 @@ def _list_healthy_nodes(group: Group) -> list[NodePlace]:
     Spares on machines with few active nodes are better. A slow or failing node comes last.
     """
     membership = group.membership
-    staying = [
-        place
-        for place in group.spec.nodes
-        if place.index not in membership.lost and place.index not in membership.draining
-    ]
+    staying = _list_staying_nodes(group)
     ready_spares = [spare.place for spare in membership.spares if spare.warming_since is None]
     nodes_per_machine = Counter(place.name for place in staying if place.name)
     healthy = staying + sorted(ready_spares, key=lambda place: nodes_per_machine[place.name])

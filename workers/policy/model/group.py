@@ -166,6 +166,9 @@ class Group:
     def with_inventory(self, **changes: Any) -> Group:
         return replace(self, inventory=replace(self.inventory, **changes))
 
+    def with_checkpointing(self, **changes: Any) -> Group:
+        return replace(self, checkpointing=replace(self.checkpointing, **changes))
+
     def with_log(self, **changes: Any) -> Group:
         return replace(self, event_log=replace(self.event_log, **changes))
 
@@ -292,14 +295,18 @@ class Group:
         )
 
     @property
+    def has_launched(self) -> bool:
+        """Whether this attempt has launched a generation."""
+        return self.generation.number >= self.spec.first_generation
+
+    @property
     def may_hold_state(self) -> bool:
         """Whether the nodes' memory may hold snapshots that are worth a final checkpoint.
 
         During a rollback, they are not. Nor are those of too few ranks for the script.
         """
-        has_launched = self.generation.number >= self.spec.first_generation
         is_useless = self.is_rolling_back or self.is_too_small
-        return self.progress.reports_steps and has_launched and not is_useless
+        return self.progress.reports_steps and self.has_launched and not is_useless
 
     @property
     def has_started_small(self) -> bool:

@@ -105,6 +105,11 @@ class GroupObservation:
     agent_events: tuple[AgentEvent, ...] = ()
     lapse_s: float = 0.0  # time in which this process did not run; deadlines move by it
 
+    @property
+    def statuses(self) -> list[AgentStatus]:
+        """The last status of each active node that has sent one."""
+        return [agent.status for agent in self.agents if agent.status]
+
 
 def list_lost_agents(observation: GroupObservation, now: float) -> list[AgentObservation]:
     """Return agents whose process or node ended, or that have not responded for too long."""
@@ -152,7 +157,8 @@ def are_all_ranks_stopped(observation: GroupObservation) -> bool:
     return all(agent.status and agent.status.stopped for agent in observation.agents)
 
 
-def _list_responding_statuses(observation: GroupObservation) -> list[AgentStatus]:
+def list_responding_statuses(observation: GroupObservation) -> list[AgentStatus]:
+    """Return the statuses of the active nodes that still respond."""
     return [
         agent.status
         for agent in observation.agents
@@ -175,12 +181,12 @@ def measure_idle_s(observation: GroupObservation, now: float, since: float = -ma
 
 def is_copying_files(observation: GroupObservation) -> bool:
     """Return whether a node that responds is copying the script's files or logs."""
-    return any(status.copying for status in _list_responding_statuses(observation))
+    return any(status.copying for status in list_responding_statuses(observation))
 
 
 def is_awaiting_launch(observation: GroupObservation) -> bool:
     """Return whether a node that responds has begun to prepare files for a coming launch."""
-    return any(status.awaits_launch for status in _list_responding_statuses(observation))
+    return any(status.awaits_launch for status in list_responding_statuses(observation))
 
 
 def find_script_checkpoint(observation: GroupObservation) -> ScriptCheckpointStatus:

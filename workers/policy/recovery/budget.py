@@ -244,7 +244,7 @@ def _choose_pause(group: Group, blamed: RankReport, now: float) -> int:
     ``group`` does not have the new failure yet.
     """
     step = group.progress.reached_step or 0
-    own_steps = step - (group.spec.origin.step if group.spec.origin else 0)
+    own_steps = step - group.spec.first_step
     # ``started_at`` covers only this attempt, but the steps also cover earlier ones.
     trained_s = max(now - (group.started_at or now), own_steps * (blamed.step_seconds or 0.0))
     # Errors at this same step may belong to the same outage, so they do not count.
@@ -310,10 +310,9 @@ def _judge_user_error(group: Group, verdict: FailureVerdict) -> RestartRefusal |
     """
     reason = USER_REASONS.get(verdict.cause, Reason.USER_ERROR)
     step = group.progress.reached_step or 0
-    first_step = group.spec.origin.step if group.spec.origin else 0
     # Only an exception or an exit code gets a second try, and only in a job that has trained. A
     # script with its own checkpoints may have done so without showing a step.
-    has_trained = step > first_step or _may_have_unseen_steps(group)
+    has_trained = step > group.spec.first_step or _may_have_unseen_steps(group)
     if verdict.cause not in ERRORS or not has_trained:
         return RestartRefusal(reason, "")
     errors = [

@@ -172,6 +172,6 @@ def have_all_ranks_ended(group: Group, observation: GroupObservation) -> bool:
     if not isinstance(group.state, Ended):
         return False
     # An attempt that has never launched has no ranks. That counts only if it gave up its nodes.
-    if group.generation.number < group.spec.first_generation:
+    if not group.has_launched:
         return group.membership.should_vacate
     return all(is_fenced(group, agent) for agent in observation.agents)

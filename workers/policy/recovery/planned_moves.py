@@ -93,8 +93,7 @@ def has_checkpoint_work(group: Group, observation: GroupObservation, now: float)
     """
     if has_running_task(observation):
         return True
-    statuses = [agent.status for agent in observation.agents if agent.status]
-    pinned_step, _ = find_common_pin(statuses, group.spec.world_size)
+    pinned_step, _ = find_common_pin(observation.statuses, group.spec.world_size)
     _, actions = decide_checkpointing(group, observation, now)
     return pinned_step is not None and any(isinstance(action, CheckpointTask) for action in actions)
 

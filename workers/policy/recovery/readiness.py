@@ -138,7 +138,7 @@ def await_backoff(group: Group, observation: GroupObservation, now: float) -> Tr
 def await_launchers(group: Group, observation: GroupObservation, now: float) -> Transition | None:
     """Wait until all nodes can fork ranks. End the attempt if one cannot, or takes too long."""
     waited_s = measure_wait_s(group, Need.LAUNCHERS, now)
-    statuses = [agent.status for agent in observation.agents if agent.status]
+    statuses = observation.statuses
     verdict = judge_launcher_crash(group, observation, now) or judge_start_problem(
         group, observation, now
     )

@@ -138,7 +138,7 @@ def _restore_from_storage(
     candidates = [
         entry for entry in drop_abandoned(group, catalog) if entry.url not in excluded_urls
     ]
-    undamaged = [entry for entry in candidates if not _is_damaged(entry)]
+    undamaged = [entry for entry in candidates if not entry.is_damaged]
     if newest is not None and not any(entry.step > newest.step for entry in undamaged):
         return _launch_from(group, observation, now, newest)
     if undamaged:
@@ -160,10 +160,6 @@ def _restore_from_storage(
         )
         return _fail(group, Reason.NO_VALID_CHECKPOINT, message)
     return _start_from_zero(group, observation, now, catalog)
-
-
-def _is_damaged(entry: CatalogEntry) -> bool:
-    return entry.problem is not None and entry.problem.why is RestoreRejection.DAMAGED
 
 
 def _start_from_zero(

@@ -53,10 +53,9 @@ def blame_checkpoint(
 
 def advise_on_restart_error(group: Group, verdict: FailureVerdict) -> str:
     """Return the likely causes if a script that has trained fails before it trains again."""
-    first_step = group.spec.origin.step if group.spec.origin else 0
     rehearsal = group.protection.rehearsal
     is_rehearsing = rehearsal is not None and rehearsal.verdict is None
-    has_trained = (group.progress.reached_step or 0) > first_step or is_rehearsing
+    has_trained = (group.progress.reached_step or 0) > group.spec.first_step or is_rehearsing
     if verdict.kind != FailureClass.USER or verdict.cause not in ERRORS or not has_trained:
         return ""
     # An error inside ``run.restore`` has its own remedy.

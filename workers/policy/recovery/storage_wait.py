@@ -7,8 +7,6 @@ need only a readable folder to restart, unless they have failed while it took no
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 from keepstep.protocol.reasons import EventReason, Reason
 from workers.contract.messages import FailureClass
 from workers.policy.checkpoints.final_checkpoint import (
@@ -80,8 +78,7 @@ def await_storage(group: Group, observation: GroupObservation, now: float) -> Tr
         if outage is None:
             return None
         # Storage works again, so the next checkpoint need not wait either.
-        checkpointing = replace(group.checkpointing, retry_at=0.0)
-        return replace(group.with_state(storage_wait=None), checkpointing=checkpointing)
+        return group.with_state(storage_wait=None).with_checkpointing(retry_at=0.0)
     if outage is None:
         if group.recovery is not None and not group.recovery.incident.hint:
             group = amend_incident(group, hint="the restart had to wait for the storage")

@@ -300,10 +300,11 @@ def _locate_parts(
 ) -> dict[tuple[int, int], _PartLocations]:
     """Return where the parts of all usable snapshots are, by (step, world size).
 
-    The result gives empty locations for any other key. During a rollback, nothing is usable.
+    The result gives empty locations for any other key. Nothing is usable during a rollback, or
+    while replicas differ.
     """
     locations: dict[tuple[int, int], _PartLocations] = defaultdict(_PartLocations)
-    if group.is_rolling_back:
+    if group.is_rolling_back or group.mixes_replicas:
         return locations
     per_node = group.spec.resources.processes_per_node
     # The snapshots in the slots of the active nodes' ranks.
@@ -344,7 +345,7 @@ def _locate_parts(
             locations[parity.step, parity.world_size].parity += [
                 (status.peer_address, ranks) for ranks in parity.covers
             ]
-    return defaultdict(_PartLocations, {} if group.mixes_replicas else locations)
+    return locations
 
 
 def _find_missing_ranks(group: Group, parts: _PartLocations, world_size: int) -> list[int]:
@@ -405,9 +406,8 @@ def newest_generation(group: Group, observation: GroupObservation) -> int:
 
     Storage and snapshots remember it if the coordinator and all agents restarted.
     """
-    statuses = [agent.status for agent in observation.agents if agent.status]
     snapshot_generations = [
-        snapshot.generation for status in statuses for snapshot in status.own_snapshots
+        snapshot.generation for status in observation.statuses for snapshot in status.own_snapshots
     ]
     return max([group.generation.number, observation.past_generation, *snapshot_generations])
 
