@@ -30,11 +30,6 @@ def with_nodes(count: int) -> pytest.MarkDecorator:
     return pytest.mark.parametrize("run", [count], indirect=True, ids=[f"{count} nodes"])
 
 
-def missing(behavior: str) -> pytest.MarkDecorator:
-    """Expect an ``assert`` to fail. A broken invariant, or an ``until`` that waits in vain, still fails the test."""
-    return pytest.mark.xfail(strict=True, raises=AssertionError, reason=behavior)
-
-
 # what happens
 
 

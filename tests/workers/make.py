@@ -206,7 +206,7 @@ def short(decision: GroupDecision) -> tuple[Any, ...]:
     return type(decision.group.state), decision.actions, decision.reason
 
 
-def why(decision: GroupDecision) -> str:
+def reason_of(decision: GroupDecision) -> str:
     """The reason of the ending, or the cause of the incident for which ranks stop, or else the decision's reason."""
     after = decision.group
     if after.ending is not None:
@@ -214,22 +214,22 @@ def why(decision: GroupDecision) -> str:
     return after.recovery.incident.cause if after.recovery and isinstance(after.state, Stopping) else decision.reason
 
 
-def explained(decision: GroupDecision) -> tuple[Any, ...]:
-    """Like ``short``, with the reason of ``why``."""
-    return type(decision.group.state), decision.actions, why(decision)
+def summarize(decision: GroupDecision) -> tuple[Any, ...]:
+    """Like ``short``, but with ``reason_of``."""
+    return type(decision.group.state), decision.actions, reason_of(decision)
 
 
-def ends(after: Group) -> Outcome | None:
+def outcome_of(after: Group) -> Outcome | None:
     """The outcome toward which the group is heading."""
     return after.ending.outcome if after.ending else None
 
 
-def chosen(after: Group) -> RestoreOrder | None:
+def chosen_state(after: Group) -> RestoreOrder | None:
     """The checkpoint that the nodes read, or else the state of the newest launch."""
     return after.state.checkpoint if isinstance(after.state, Restoring) else after.restore
 
 
-def said(decision: GroupDecision) -> list[str]:
+def event_reasons(decision: GroupDecision) -> list[str]:
     return [e.reason for e in decision.group.event_log.events]
 
 

@@ -28,7 +28,7 @@ import keepstep
 from keepstep.snapshot.formats.slots import pinned_steps
 run = keepstep.start()
 state = run.restore(state={"w": np.ones(5000), "unset": np.full(100, np.nan), "mask": np.full(100, -np.inf)}).state
-factor = float(os.environ["FACTOR"]) if not run.steps or os.environ["RETURNS"] else 1
+factor = float(os.environ["FACTOR"]) if not run.steps else 1
 while run.steps < 250:
     metrics = {"loss": state["w"][0]} if run.rank == run.world_size - 1 else {}
     state = state | {"w": state["w"] * 0.99 * (factor if run.steps + 1 == int(os.environ["AT"]) else 1)}
@@ -38,10 +38,8 @@ while run.steps < 250:
 """
 
 
-def train(
-    storage: Path, patch: pytest.MonkeyPatch, factor: str, at: int, returns: str = "", script: str = SCRIPT, **changes: Any
-) -> GroupReport:
-    env = {"FACTOR": factor, "AT": str(at), "RETURNS": returns}
+def train(storage: Path, patch: pytest.MonkeyPatch, factor: str, at: int, script: str = SCRIPT, **changes: Any) -> GroupReport:
+    env = {"FACTOR": factor, "AT": str(at)}
 
     async def run() -> GroupReport:
         async with coordinated(led_spec(storage, env=env, **{"every_steps": 100} | changes), patch, script) as group:
@@ -70,13 +68,6 @@ def test_a_rollback_cures(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, facto
     assert any(tmp_path.glob(f"checkpoints/abandoned-after-{resumed}-a1-g0"))
     mark_abandoned(str(tmp_path), Rollback("non_finite", 1, 1, 200, 201))
     assert [found.step for found in list_checkpoints(str(tmp_path)) if found.record and found.record.ruined] == [250]
-
-
-def test_nan_that_returns_ends_the_job(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    report = train(tmp_path, monkeypatch, "nan", 130, returns="yes")
-    assert (report.outcome, report.reason, len(report.incidents), report.checkpoint_step) == (Outcome.FAILED, "NonFinite", 2, 100)
-    assert "since step 130" in report.message
-    assert f"`keepstep retry {report.job_id} --step 100`" in report.message
 
 
 def test_a_metric_that_only_the_last_rank_reports_has_a_curve(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

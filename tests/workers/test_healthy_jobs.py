@@ -22,7 +22,7 @@ FLOAT16 = (Path(__file__).parents[1] / "keepstep/programs/train_mixed.py").read_
 
 
 @pytest.mark.exhaustive
-def test_no_alarm(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_overflowing_gradients_raise_no_alarm(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     env = {"ARGS": f"{STEPS} float16", "OMP_NUM_THREADS": "1"}
     spec = led_spec(tmp_path, processes_per_node=2, framework="pytorch", strategy="ddp", every_steps=100, env=env)
 

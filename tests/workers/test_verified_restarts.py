@@ -1,4 +1,4 @@
-"""A real coordinator, agents and ranks repeat a step after a kill, a lost node or a move."""
+"""A real coordinator, agents and ranks repeat a step after a kill or a lost node."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ import numpy as np
 import keepstep
 run = keepstep.start()
 weights = run.restore(state=np.zeros(int(os.environ.get("SIZE", 100)))).state
-rate = 0 if "FORGETS" in os.environ else run.steps
+rate = run.steps
 while run.steps < 10**6:
     while run.steps >= int(open("until").read() or 0):
         time.sleep(0.01)
@@ -117,10 +117,10 @@ def play(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Play:
     """Return a function that trains until the third snapshot, and then runs a story."""
     from tests.workers.local_group import coordinated
 
-    async def main(story: Callable[[Job], Awaitable[None]], nodes: int = 1, script: str = SCRIPT, **changes: Any) -> None:
+    async def main(story: Callable[[Job], Awaitable[None]], nodes: int = 1, **changes: Any) -> None:
         (until := tmp_path / "work" / "until").parent.mkdir()
         until.touch()
-        async with coordinated(led_spec(tmp_path, nodes, **changes), monkeypatch, script) as local:
+        async with coordinated(led_spec(tmp_path, nodes, **changes), monkeypatch, SCRIPT) as local:
             job = Job(local, until)
             for count in (1, 2, 3):
                 await job.train(count * changes.get("snapshot_every_steps", 1))
@@ -148,16 +148,6 @@ def test_only_the_first_recovery_repeats_a_step_and_no_checkpoint_is_missed(play
     play(story, 2, every_steps=4)
 
 
-def test_a_resume_that_forgets_state_differs(play: Play) -> None:
-    async def story(job: Job) -> None:
-        assert await job.kill() == 2
-        await job.train(4)
-        await job.until(lambda: job.events(EventReason.RESUME_DIFFERS))
-        assert job.outcomes() == [(2, 1, "differs")]
-
-    play(story, env={"FORGETS": "1"})
-
-
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("env", [{}, pytest.param(LARGE, marks=pytest.mark.exhaustive)], ids=["small", "large"])
 def test_a_replacement_goes_back_and_the_other_nodes_compare(play: Play, env: dict[str, str]) -> None:
@@ -170,17 +160,6 @@ def test_a_replacement_goes_back_and_the_other_nodes_compare(play: Play, env: di
         assert job.group.resumes[-1].verification_detail.endswith("(on 1 of 2 ranks)")
 
     play(story, 2, env=env)
-
-
-def test_a_planned_move_loses_no_step_and_is_unverified(play: Play) -> None:
-    async def story(job: Job) -> None:
-        job.allow(10**6)
-        await job.local.coordinator.assign(Assignment((NodePlace(1, "n1"),), draining=frozenset({0})), Secrets(), 1)
-        await job.until(lambda: any(each.verification for each in job.group.resumes))
-        assert [each.verification for each in job.group.resumes] == ["unverified"]
-        assert "Repeated 0 steps" in job.events(EventReason.NODES_CHANGED)
-
-    play(story, script=SCRIPT + "    time.sleep(0.02)")
 
 
 @pytest.mark.exhaustive

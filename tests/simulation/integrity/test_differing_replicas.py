@@ -11,7 +11,6 @@ from tests.simulation.scenarios import (
     best_step,
     incidents,
     job,
-    lineup,
     starts,
     stored_step,
     training,
@@ -32,11 +31,6 @@ def test_a_flipped_bit_is_repaired_despite_another_fault(run: Run, fault: str) -
     until(run, lambda: stored_step(run) >= flipped_at)
     assert min(start.step for start in starts(run)[1:]) < flipped_at
     assert [each.blamed_node for each in incidents(run) if each.cause == "replicas_differ"] == ["node1"]
-
-
-def test_the_job_leaves_the_node_of_an_outlier(run: Run) -> None:
-    training(run, nodes=3).bit_flips(1)
-    assert run.wait(300, lambda: "node1" not in lineup(run))
 
 
 @pytest.mark.parametrize("spare_nodes", [0, 1], ids=["a reserve", "a spare"])

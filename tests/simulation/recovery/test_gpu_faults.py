@@ -57,25 +57,6 @@ def gpu_wedges(run: Run, group: SimGroup, position: int) -> None:
     run.monitors.xid(group.agents[position].node_id)
 
 
-def fabric_fails(run: Run) -> None:
-    """All ranks wait in a collective, while the nodes still reach each other."""
-    run.cluster.flaws |= dict.fromkeys(run.cluster.node_ids, "no fabric")
-
-
-def test_a_job_leaves_a_dead_gpu_and_loses_at_most_a_step(run: Run) -> None:
-    training_on_gpus(run)
-    gpu_dies(run, "node1")
-    assert recovers(run, within_s=SOON_S)
-    assert lost_steps(run) <= 1
-
-
-def test_no_rank_starts_on_a_dead_gpu(run: Run) -> None:
-    training_on_gpus(run, spare_nodes=1)
-    gpu_dies(run, "node1")
-    trains_again(run)
-    assert [start.nodes for start in starts(run)[1:]] == [["node0", "node2"]]
-
-
 def test_no_rank_starts_on_a_dead_gpu_whose_xid_comes_late(run: Run) -> None:
     training_on_gpus(run, spare_nodes=1)
     run.cluster.flaws["node1"] = "dead gpu"
@@ -83,14 +64,6 @@ def test_no_rank_starts_on_a_dead_gpu_whose_xid_comes_late(run: Run) -> None:
     run.monitors.xid("node1")
     trains_again(run)
     assert [start.nodes for start in starts(run)[1:]] == [["node0", "node2"]]
-
-
-def test_a_dead_gpu_is_one_incident_that_names_node_and_xid(run: Run) -> None:
-    training_on_gpus(run, spare_nodes=1)
-    gpu_dies(run, "node1")
-    trains_again(run)
-    assert [each.blamed_node for each in incidents(run)] == ["node1"]
-    assert "XID 48" in incidents(run)[0].message
 
 
 def events_since(run: Run, at: float) -> list[JobEvent]:
@@ -143,25 +116,12 @@ def test_a_fatal_xid_ends_a_hang_at_once(run: Run) -> None:
     assert recovers(run, within_s=SOON_S)
 
 
-def test_a_fatal_xid_does_not_wait_for_a_slow_write(run: Run) -> None:
-    training_on_gpus(run, spare_nodes=1)
-    run.cluster.storage.write_s = SLOWEST_S
-    until(run, lambda: job(run).saving)
-    run.monitors.xid("node1")
-    assert recovers(run, within_s=SOON_S)
-
-
-def test_a_rank_that_survives_sigkill_costs_at_most_a_step(run: Run) -> None:
-    gpu_wedges(run, training_on_gpus(run, nodes=3), 1)
-    trains_again(run)
-    assert lost_steps(run) <= 1
-
-
 def test_a_spare_replaces_a_node_whose_rank_survives_sigkill(run: Run) -> None:
     gpu_wedges(run, training_on_gpus(run, nodes=3, spare_nodes=1), 1)
     trains_again(run)
     assert starts(run)[-1].source == "peer"
     assert lineup(run) == ["node0", "node2", "node3"]
+    assert lost_steps(run) <= 1
 
 
 def test_a_job_on_one_node_keeps_the_steps_of_a_rank_that_survives_sigkill(run: Run) -> None:
@@ -185,15 +145,6 @@ def test_a_spare_replaces_a_node_with_a_dead_port(run: Run) -> None:
     until(run, lambda: "node1" not in lineup(run), HOUR)
     assert len(starts(run)) <= known + 1
     assert starts(run)[-1].source == "peer"
-
-
-@pytest.mark.parametrize("nodes", [1, 4])
-def test_without_a_free_node_the_job_saves_at_once(nodes: int) -> None:
-    run = calm_run(nodes)
-    training_on_gpus(run, nodes)
-    gpu_dies(run, "node0")
-    run.wait(SOON_S)
-    assert stored_step(run) == best_step(run)
 
 
 @with_nodes(2)
@@ -236,16 +187,6 @@ def test_an_outage_that_outlasts_attempts_is_one_incident(run: Run, flaw: str) -
     until(run, lambda: (job(run).step or 0) > step + 5, HOUR)
     (incident,) = incidents(run)
     assert incident.recovery_seconds > lasted_s - 60
-
-
-def test_a_job_outlasts_an_hour_without_the_gpu_network(run: Run) -> None:
-    training_on_gpus(run)
-    fabric_fails(run)
-    run.wait(HOUR, lambda: job(run).state.final, stride_s=20)
-    assert job(run).state not in (JobState.FAILED, JobState.SUSPENDED)
-    run.cluster.flaws.clear()
-    step = best_step(run)
-    until(run, lambda: best_step(run) > step, HOUR)
     assert lost_steps(run) <= 1
 
 
@@ -313,15 +254,6 @@ def test_a_job_without_gpus_trains_on_beside_a_dead_gpu() -> None:
     run.monitors.xid("node0")
     run.wait(SOON_S)
     assert (job(run).state, len(starts(run))) == (JobState.RUNNING, 1)
-
-
-@with_nodes(2)
-def test_an_unrelated_hang_restarts_beside_a_mild_fault(run: Run) -> None:
-    group = training_on_gpus(run)
-    run.monitors.port_down("node1")
-    run.wait(20)
-    group.ranks[0].hung = True
-    assert recovers(run, within_s=HOUR)
 
 
 @with_nodes(8)

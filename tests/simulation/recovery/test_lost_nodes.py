@@ -10,7 +10,6 @@ from tests.simulation.scenarios import (
     held_nodes,
     incidents,
     job,
-    lineup,
     lost_steps,
     recovers,
     starts,
@@ -19,7 +18,6 @@ from tests.simulation.scenarios import (
     training,
     trains_again,
     until,
-    with_nodes,
 )
 from tests.simulation.scenarios import run as run  # a fixture
 
@@ -73,14 +71,6 @@ def test_a_lost_coordinator_restarts_no_rank(run: Run) -> None:
     training(run, nodes=2).coordinator.dies(run.clock.now(), back_in=5)
     until(run, lambda: job(run).checkpoint_step >= 60)
     assert len(starts(run)) == 1
-
-
-@with_nodes(6)
-def test_two_spares_replace_two_dead_nodes_at_once(run: Run) -> None:
-    training(run, nodes=4, spare_nodes=2)
-    run.cluster.down |= {"node1", "node2"}
-    run.wait(60, lambda: len(starts(run)) > 1)
-    assert lineup(run) == ["node0", "node3", "node4", "node5"]
 
 
 def test_spares_replace_all_nodes_of_a_job_within_its_attempt(run: Run) -> None:

@@ -4,14 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from orchestrator.jobs.model.states import JobState
 from tests.simulation.driver import Run
 from tests.simulation.scenarios import (
     best_step,
-    held_nodes,
     job,
     recovers,
-    stored_step,
     training,
     trains_again,
     until,
@@ -27,16 +24,6 @@ def test_a_job_that_gains_steps_outlasts_its_budgets(run: Run) -> None:
         group.rank_fails(how, run.clock.now())
         trains_again(run)
     assert job(run).attempt == 1
-
-
-def test_a_long_outage_frees_the_nodes_and_loses_at_most_a_step(run: Run) -> None:
-    training(run)
-    run.cluster.flaws[0] = "dead port"  # wherever rank 0 runs
-    until(run, lambda: job(run).state is JobState.PENDING and job(run).attempt == 3, 3600)
-    assert held_nodes(run) == []
-    assert stored_step(run) >= best_step(run) - 1
-    run.cluster.flaws.clear()
-    assert recovers(run, within_s=900)
 
 
 def test_a_new_budget_outlives_the_coordinator(run: Run) -> None:

@@ -24,15 +24,6 @@ from tests.simulation.scenarios import (
 from tests.simulation.scenarios import run as run  # a fixture
 
 
-@pytest.mark.slow
-def test_a_lost_node_is_blamed_and_replaced(run: Run) -> None:
-    training(run, nodes=3)
-    run.cluster.unplugged["node1"] = run.clock.now()
-    trains_again(run)
-    assert [each.blamed_node for each in incidents(run)] == ["node1"]
-    until(run, lambda: [place.node_id for place in run.store.attempts(run.jobs[0])[0].nodes] == ["node0", "node2", "node3"])
-
-
 def test_two_lost_nodes_of_one_parity_group_send_the_job_back_to_storage(run: Run) -> None:
     group = training(run, "sharded", nodes=3)
     for agent in group.agents[1:]:

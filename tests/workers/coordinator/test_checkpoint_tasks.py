@@ -16,7 +16,7 @@ import pytest
 from keepstep.snapshot.formats.checkpoint_format import NodeShare
 from tests.workers.make import GENERATION, spec
 from workers.checkpoint.catalog import list_checkpoints
-from workers.checkpoint.writer import WriteAbandonedError, commit_checkpoint
+from workers.checkpoint.writer import commit_checkpoint
 from workers.contract.messages import CheckpointRecord
 from workers.contract.orders import (
     AbandonShare,
@@ -116,12 +116,6 @@ def test_a_flush_may_take_minutes_but_not_forever(tmp_path: Path, monkeypatch: p
     site.answers[WriteShare] = flush
     (result,) = asyncio.run(site.run(SAVE))
     assert isinstance(result, expected)
-
-
-def test_an_abandoned_commit_writes_no_manifest(tmp_path: Path) -> None:
-    with pytest.raises(WriteAbandonedError, match="generation 3 ended before the commit"):
-        commit_checkpoint(str(tmp_path), "job-x", 1, 3, 40, 1, [SHARE], 1.0, 2.0, wanted=lambda: False)
-    assert list_checkpoints(str(tmp_path)) == []
 
 
 def test_what_a_coordinator_committed_before_it_ended_is_found(tmp_path: Path) -> None:

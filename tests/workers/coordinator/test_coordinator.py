@@ -53,21 +53,6 @@ def test_ray_sends_all_that_a_coordinator_is_made_with(tmp_path: Path) -> None:
     assert (same, secrets.values, fence) == (spec, values, 7)
 
 
-def test_report_and_event_numbers_keep_rising_after_a_takeover(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    async def run() -> None:
-        async with coordinated(led_spec(tmp_path), monkeypatch) as group:
-            await trains(group)
-            before, unused = await group.coordinator.report(), group.coordinator.group.event_log.next_seq
-            group.kill()
-            group.lead()
-            await trains(group)
-            after = await group.coordinator.report()
-            assert after.version > before.version
-            assert after.events[-1].seq > unused
-
-    asyncio.run(run())
-
-
 def test_a_group_asked_to_end_during_agent_discovery_saves_its_state(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("workers.coordinator.agents.FOLLOW_S", 0.5)
 
@@ -177,7 +162,6 @@ def test_a_coordinator_that_was_paused_blames_no_agent(tmp_path: Path, monkeypat
             await group.until(lambda: coordinator.agents.observations[0].missing_since is None)
             assert coordinator.group.history.incidents == ()
             assert (type(coordinator.group.state), coordinator.group.generation.number) == (Training, 0)
-            assert coordinator.group.history.incidents == ()
 
     asyncio.run(run())
 

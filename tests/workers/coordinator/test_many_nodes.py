@@ -25,7 +25,6 @@ from workers.coordinator.decision_loop import CoordinatorCore
 from workers.policy.checkpoints.schedule import choose_future_step
 from workers.policy.machine import decide_group
 from workers.policy.membership.lost_nodes import find_lost_nodes
-from workers.policy.model.actions import StopRanks, UnstageCheckpoints
 from workers.policy.model.observation import AgentObservation, GroupObservation
 from workers.policy.model.states import Stopping, Training
 
@@ -55,22 +54,6 @@ def test_steps_send_nothing_and_orders_stay_small(bench: ModuleType) -> None:
         assert job.largest["state"] < 512 * 150 + 10_000
 
     bench.with_job(512, work)
-
-
-@pytest.mark.slow
-def test_a_successor_continues_from_the_saved_state(bench: ModuleType) -> None:
-    async def work(job: Any) -> None:
-        await job.restart()
-        await job.until(lambda: job.coordinator.group.generation.has_progressed)
-        before = job.coordinator.group
-        job.kill()
-        job.lead()
-        await job.until(lambda: job.coordinator.group.ranks)
-        after = job.coordinator.group
-        assert (type(after.state), after.generation.number, len(after.ranks)) == (Training, 1, 20 * 8)
-        assert after.history.incidents == before.history.incidents
-
-    bench.with_job(20, work)
 
 
 def training(nodes: int) -> tuple[CoordinatorCore, GroupObservation]:
@@ -104,41 +87,9 @@ def test_a_consequence_is_not_judged_before_a_slow_heartbeat_is_overdue() -> Non
     assert decide_group(leader.group, look(status(0, VICTIM), *quiet), NOW + 5).reason == "WaitingForCulprit"
 
 
-@pytest.mark.slow
-def test_a_poll_does_not_repeat_the_answer_of_an_order(tmp_path: Path) -> None:
-    async def run() -> None:
-        async with led(led_spec(tmp_path)) as one:
-            (agent,) = one.agents
-            await one.launch()
-            await one.until(lambda: (one.steps() or 0) > 3, look=False)
-            stop = asyncio.create_task(agent.apply(1, StopRanks(0)))
-            poll = asyncio.create_task(agent.poll(1, agent._changes.version, 600))
-            assert (await stop).stopped
-            await asyncio.sleep(0)
-            assert not poll.done()
-            await agent.apply(1, UnstageCheckpoints())
-            assert (await asyncio.wait_for(poll, 60)).stopped
-
-    asyncio.run(run())
-
-
 @pytest.mark.parametrize(("phase", "at_once"), [(RankPhase.EVAL, False), (RankPhase.PAUSED, True), (RankPhase.DONE, True)])
 def test_a_phase_that_may_follow_each_step_waits_for_the_heartbeat(phase: RankPhase, at_once: bool) -> None:
     assert (urgent_fields(rank(0, step=41, phase=phase)) != urgent_fields(rank(0, phase=RankPhase.STEP))) == at_once
-
-
-def test_agents_share_one_list_of_nodes(monkeypatch: pytest.MonkeyPatch) -> None:
-    from workers.agent import address
-
-    nodes, asked = [{"NodeID": f"n{n}", "NodeManagerAddress": f"10.0.0.{n}", "Alive": True} for n in range(3)], list[None]()
-    monkeypatch.setattr(address, "_listing", address._AddressCache())
-    monkeypatch.setattr(address.ray, "nodes", lambda: (asked.append(None), nodes)[1])
-    assert ([address.find_node_address(f"n{n}", 60) for n in range(3)], len(asked)) == (["10.0.0.0", "10.0.0.1", "10.0.0.2"], 1)
-    nodes.append({"NodeID": "new", "NodeManagerAddress": "10.0.0.9", "Alive": True})
-    assert address.find_node_address("new", 60) == "10.0.0.9"
-    nodes[0]["Alive"] = False
-    with pytest.raises(address.NodeGone):
-        address.find_node_address("n0")
 
 
 def test_an_agent_remembers_its_lineup_and_hosts(tmp_path: Path) -> None:

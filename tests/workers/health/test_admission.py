@@ -28,7 +28,7 @@ def test_a_slow_answer_is_not_a_wrong_clock(their_time: float, ok: bool) -> None
     assert run_check("", admission.check_clock, 100, their_time, 160).ok is ok
 
 
-def test_ports() -> None:
+def test_closed_ports_are_named() -> None:
     with admission.listen_on_test_ports("127.0.0.1") as ports:
         admission.check_ports("127.0.0.1", ports)
     with pytest.raises(AdmissionError, match=f"cannot connect to port {ports[0]} "):
@@ -66,7 +66,7 @@ def test_a_nonce_cannot_name_another_file(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_a_bucket(s3_url: str) -> None:
+def test_the_storage_proof_works_on_a_bucket(s3_url: str) -> None:
     assert challenge_peer(s3_url, partial(respond_in_child, s3_url)) is None
     assert challenge_peer(s3_url, partial(respond, "s3://bucket/other")) == OTHER_FILES
     assert open_folder(s3_url).files() == []

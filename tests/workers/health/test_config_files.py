@@ -10,7 +10,7 @@ import pytest
 
 from workers.health.check_runner import CHECKS
 from workers.health.config_files import EXAMPLES, HealthFileError, load_config, load_recording
-from workers.health.recording import Frame, apply_merge_patch, make_merge_patch, play_back_until
+from workers.health.recording import Frame, play_back_until
 from workers.health.rules import HealthConfig, Rule
 from workers.health.signals import SIGNALS
 
@@ -68,12 +68,6 @@ def test_the_recording_in_the_guide_plays(tmp_path: Path) -> None:
     moments = [play_back_until(recording, at) for at in (0, 20, 70)]
     assert [(len(one.lines), one.reading["gpu"]["0"].get("error")) for one in moments] == [(0, None), (1, "GpuIsLost"), (0, None)]
     assert moments[0].boot_id == moments[1].boot_id != moments[2].boot_id
-
-
-def test_a_difference_is_a_patch() -> None:
-    old, new = {"a": {"same": 1, "gone": 2, "other": 3}, "b": {}}, {"a": {"same": 1, "other": 0}, "c": {"new": False}}
-    assert apply_merge_patch(old, make_merge_patch(old, new)) == new
-    assert "same" not in make_merge_patch(old, new)["a"]
 
 
 def test_the_guide_names_everything() -> None:

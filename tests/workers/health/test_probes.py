@@ -70,7 +70,7 @@ def test_a_real_process_that_survives_sigkill(freezer: Freezer) -> None:
     assert (host["killed_process"], host["killed_seconds"]) == (f"sleep (pid {process.pid})", 60)
 
 
-def test_the_host(tmp_path: Path) -> None:
+def test_the_host_probe_reads_cpu_memory_stuck_processes_and_links(tmp_path: Path) -> None:
     write(tmp_path, {"proc/stat": "cpu 10 0 0 10 0 0 0 0 0 0", "proc/meminfo": "MemTotal: 200 kB\nMemAvailable: 50 kB"})
     write(tmp_path, waiting(5, 1, parent=2) | waiting(6, 1) | waiting(7, 1))
     write(tmp_path / "sys/class/net", {"eth0/device": "", "eth0/operstate": "down", "veth1/operstate": "down"})

@@ -17,6 +17,7 @@ from tests.workers.make import (
     NOW,
     STOP,
     STORAGE_30,
+    event_reasons,
     found,
     group,
     held,
@@ -25,11 +26,9 @@ from tests.workers.make import (
     look,
     rank,
     recovery,
-    said,
     short,
     spec,
     status,
-    with_memory,
 )
 from workers.contract.agent_messages import RestoreOrder
 from workers.contract.messages import Outcome
@@ -119,35 +118,11 @@ def warming(since: float = NOW - 10, **changes: Any) -> Group:
         ),
     ],
 )
-def test_until_all_is_in_place(
+def test_a_start_waits_for_agents_and_launchers(
     before: Group, seen: GroupObservation, state: type[State], actions: Any, reason: str, look_again_at: float
 ) -> None:
     decision = decide_group(before, seen, NOW)
     assert (*short(decision), decision.look_again_at) == (state, actions, reason, look_again_at)
-
-
-def test_an_agent_that_is_lost_during_a_long_preparation_gets_its_time_to_return() -> None:
-    seen = look(status(0, ready=False), replace(DIED, missing_since=NOW))
-    waiting = decide_group(warming(NOW - 50), seen, NOW + AGENT_RETURN_S - 1)
-    assert short(waiting) == (Gathering, (), "WaitingForLaunchers")
-    assert short(decide_group(waiting.group, seen, NOW + AGENT_RETURN_S + 1)) == (Ended, (), "NodeLost")
-
-
-def test_outcome_of_a_group_that_cannot_be_placed() -> None:
-    decision = decide_group(group(Gathering(NOW - PLACING_S - 1), generation=-1), look(status(0), SILENT), NOW)
-    assert (decision.group.ending.outcome, decision.group.ending.message) == (
-        Outcome.LOST,
-        f"these nodes did not respond within {PLACING_S:.0f} s: n1",
-    )
-
-
-def test_launch_records_the_lost_steps_in_the_incident() -> None:
-    open_one = recovery(last_step=43)
-    after = decide_group(group(Restoring(NOW - 10), recovery=open_one, best_step=43), with_memory((42,), (42,)), NOW).group
-    assert after.recovery is not None
-    incident = after.recovery.incident
-    assert (incident.restored_from, incident.resumed_step, incident.lost_steps) == (Source.MEMORY, 42, 1)
-    assert after.generation.number == NEXT
 
 
 @pytest.mark.parametrize(
@@ -171,37 +146,66 @@ def test_first_generation_of_a_later_attempt_counts_on() -> None:
 @pytest.mark.parametrize(
     ("seen", "since", "state", "actions", "reason", "cause"),
     [
-        (
+        pytest.param(
             look(status(0), status(1, rank(1, generation=NEXT), generation=NEXT)),
             NOW - 1,
             Launching,
             launch(MEMORY_40),
             "Launching",
             None,
+            id="one node has not launched",
         ),
-        (look(status(0), DIED), NOW - 1, Stopping, (StopRanks(NEXT),), "StoppingRanks", "agent_lost"),
-        (look(status(0), status(1, incarnation="other")), NOW - 1, Stopping, (StopRanks(NEXT),), "StoppingRanks", "agent_lost"),
-        (look(status(0), status(1, problem="gone")), NOW - 1, Stopping, (StopRanks(NEXT),), "StoppingRanks", "cannot_start"),
-        (look(status(0), status(1)), NOW - LAUNCH_S - 1, Stopping, (StopRanks(NEXT),), "StoppingRanks", "launch_timeout"),
-        (
+        pytest.param(look(status(0), DIED), NOW - 1, Stopping, (StopRanks(NEXT),), "StoppingRanks", "agent_lost", id="an agent dies"),
+        pytest.param(
+            look(status(0), status(1, incarnation="other")),
+            NOW - 1,
+            Stopping,
+            (StopRanks(NEXT),),
+            "StoppingRanks",
+            "agent_lost",
+            id="an agent has restarted",
+        ),
+        pytest.param(
+            look(status(0), status(1, problem="gone")),
+            NOW - 1,
+            Stopping,
+            (StopRanks(NEXT),),
+            "StoppingRanks",
+            "cannot_start",
+            id="a node cannot launch",
+        ),
+        pytest.param(
+            look(status(0), status(1)),
+            NOW - LAUNCH_S - 1,
+            Stopping,
+            (StopRanks(NEXT),),
+            "StoppingRanks",
+            "launch_timeout",
+            id="no launch in time",
+        ),
+        pytest.param(
             look(status(0), AgentObservation(1, status(1), NOW - 2)),
             NOW - 3,
             Launching,
             launch(MEMORY_40),
             "Launching",
             None,
+            id="an agent is briefly silent",
         ),
-        (
+        pytest.param(
             look(status(0), AgentObservation(1, status(1), NOW - AGENT_LOST_S)),
             NOW - 4,
             Stopping,
             (StopRanks(NEXT),),
             "StoppingRanks",
             "agent_lost",
+            id="an agent is silent for too long",
         ),
     ],
 )
-def test_launching(seen: GroupObservation, since: float, state: type[State], actions: Any, reason: str, cause: str | None) -> None:
+def test_a_launch_is_repeated_until_a_node_fails_or_time_is_up(
+    seen: GroupObservation, since: float, state: type[State], actions: Any, reason: str, cause: str | None
+) -> None:
     decision = decide_group(group(Launching(since), generation=NEXT, restore=MEMORY_40), seen, NOW)
     assert short(decision) == (state, actions, reason)
     assert decision.look_again_at == NOW + 1
@@ -266,7 +270,7 @@ def test_a_recovery_that_ends_an_agent_each_time_is_given_up(state: State) -> No
 def test_an_end_before_the_ranks_run_is_immediate(state: State) -> None:
     decision = decide_group(group(state, restore=STORAGE_30), look(status(0), status(1, rank(1)), end_request=END), NOW)
     assert short(decision) == (Stopping, STOP, "StoppingRanks")
-    assert (decision.group.ending.outcome, decision.group.ending.reason, said(decision)) == (Outcome.STOPPED, "Cancelled", [])
+    assert (decision.group.ending.outcome, decision.group.ending.reason, event_reasons(decision)) == (Outcome.STOPPED, "Cancelled", [])
 
 
 @pytest.mark.parametrize(

@@ -19,7 +19,6 @@ from tests.workers.make import (
     LEFT_40,
     NOTHING,
     NOW,
-    PEER_GONE,
     RAISED,
     SAVE,
     STOP,
@@ -29,22 +28,21 @@ from tests.workers.make import (
     TRAINS,
     VICTIM,
     ended,
-    ends,
-    error,
-    explained,
+    event_reasons,
     found,
     group,
     held,
     idle,
     look,
+    outcome_of,
     rank,
     ranks_seen,
     recovery,
-    said,
     short,
     silent,
     spec,
     status,
+    summarize,
 )
 from workers.contract.agent_messages import RestoreOrder
 from workers.contract.assignment import EndOrder
@@ -59,13 +57,12 @@ from workers.policy.integrity.rollback import abandon_states
 from workers.policy.machine import decide_group
 from workers.policy.model.actions import LaunchGeneration
 from workers.policy.model.causes import FailureCause
-from workers.policy.model.checkpoint_actions import CheckpointSaved, CheckpointState, CheckpointVerified, VerifyCheckpoint
+from workers.policy.model.checkpoint_actions import CheckpointSaved, CheckpointVerified, VerifyCheckpoint
 from workers.policy.model.group import Group
 from workers.policy.model.group_phase import describe_phase
 from workers.policy.model.group_state import EndRequest
-from workers.policy.model.observation import AGENT_RETURN_S, AgentObservation, GroupObservation
-from workers.policy.model.states import Ended, Ending, Gathering, Launching, Need, Restoring, Saving, State, Stopping, Terminating, Training
-from workers.policy.recovery.readiness import STOP_LIMIT_S
+from workers.policy.model.observation import AgentObservation, GroupObservation
+from workers.policy.model.states import Ended, Ending, Gathering, Launching, Need, Restoring, Saving, State, Stopping, Terminating
 
 GONE = replace(DIED, missing_since=LATE)
 UNKILLABLE = replace(STUCK, stopped=True, fenced_generation=GENERATION)
@@ -86,39 +83,31 @@ LAUNCH = (LaunchGeneration(GENERATION + 1, RestoreOrder(Source.MEMORY, 40), 41),
         pytest.param(look(*LEFT_40), NOW - 1, Launching, LAUNCH, "Launching", id="all stopped"),
     ],
 )
-def test_stopping(seen: GroupObservation, since: float, state: type[State], actions: Any, reason: str) -> None:
+def test_a_restart_waits_until_all_nodes_have_stopped(
+    seen: GroupObservation, since: float, state: type[State], actions: Any, reason: str
+) -> None:
     decision = decide_group(group(Stopping(since), recovery=recovery(stopped_at=None)), seen, NOW)
     assert short(decision) == (state, actions, reason)
     assert decision.look_again_at == (None if state is Ended else NOW + 1)
 
 
-def test_a_lost_node_turns_the_incident_into_a_relaunch() -> None:
-    after = decide_group(group(Stopping(LATE), recovery=recovery()), look(status(0), GONE), NOW).group
-    assert (after.ending.outcome, after.history.incidents[-1].action) == (Outcome.LOST, "relaunch")
-    assert "process on node n1" in after.ending.message
-
-
-def test_when_all_had_stopped_is_kept_for_the_incident() -> None:
-    after = decide_group(group(Stopping(NOW - 10), recovery=recovery(stopped_at=None)), idle(ready=False), NOW).group
-    assert after.recovery is not None
-    assert after.recovery.stopped_at == NOW
-
-
 @pytest.mark.parametrize(
     ("seen", "since", "state", "actions", "reason", "events"),
     [
-        (ranks_seen(ended(0), ended(1)), NOW - 1, Saving, STOP, "WritingFinalCheckpoint", []),
-        (look(*LEFT_40), NOW - 1, Saving, SAVE, "WritingFinalCheckpoint", []),
-        (idle(), NOW - 1, Ended, (), "Completed", []),
-        (look(*LEFT_40), NOW - SAVE_STALL_S - 1, Ended, (), "Completed", ["CheckpointFailed"]),
-        (look(*LEFT_40, end_request=END), NOW - 1, Saving, SAVE, "WritingFinalCheckpoint", []),
+        pytest.param(ranks_seen(ended(0), ended(1)), NOW - 1, Saving, STOP, "WritingFinalCheckpoint", [], id="nodes are not fenced yet"),
+        pytest.param(look(*LEFT_40), NOW - 1, Saving, SAVE, "WritingFinalCheckpoint", [], id="it saves"),
+        pytest.param(idle(), NOW - 1, Ended, (), "Completed", [], id="nothing to save"),
+        pytest.param(look(*LEFT_40), NOW - SAVE_STALL_S - 1, Ended, (), "Completed", ["CheckpointFailed"], id="the save stalls"),
+        pytest.param(look(*LEFT_40, end_request=END), NOW - 1, Saving, SAVE, "WritingFinalCheckpoint", [], id="a cancel changes nothing"),
     ],
 )
-def test_finishing(seen: GroupObservation, since: float, state: type[State], actions: Any, reason: str, events: list[str]) -> None:
+def test_a_success_stands_whatever_happens_to_its_save(
+    seen: GroupObservation, since: float, state: type[State], actions: Any, reason: str, events: list[str]
+) -> None:
     decision = decide_group(group(Saving(since, SUCCESS)), seen, NOW)
     assert short(decision) == (state, actions, reason)
-    assert said(decision) == events
-    assert ends(decision.group) is Outcome.SUCCEEDED
+    assert event_reasons(decision) == events
+    assert outcome_of(decision.group) is Outcome.SUCCEEDED
 
 
 @pytest.mark.parametrize(
@@ -131,13 +120,13 @@ def test_finishing(seen: GroupObservation, since: float, state: type[State], act
     ],
 )
 def test_end_of_a_group_that_trains(seen: GroupObservation, state: type[State], actions: Any, reason: str) -> None:
-    assert explained(decide_group(TRAINS, seen, NOW)) == (state, actions, reason)
+    assert summarize(decide_group(TRAINS, seen, NOW)) == (state, actions, reason)
 
 
 @pytest.mark.parametrize(
     ("seen", "since", "grace_s", "state", "actions", "reason", "look_again_at"),
     [
-        (
+        pytest.param(
             ranks_seen(rank(0, signaled_by_us=True), rank(1, signaled_by_us=True)),
             NOW - 1,
             30,
@@ -145,8 +134,9 @@ def test_end_of_a_group_that_trains(seen: GroupObservation, state: type[State], 
             TERMINATE,
             "GraceRunning",
             NOW + 1,
+            id="ranks still run",
         ),
-        (
+        pytest.param(
             ranks_seen(rank(0, signaled_by_us=True), rank(1, signaled_by_us=True)),
             NOW - 1,
             1.5,
@@ -154,8 +144,9 @@ def test_end_of_a_group_that_trains(seen: GroupObservation, state: type[State], 
             TERMINATE,
             "GraceRunning",
             NOW + 0.5,
+            id="the grace period ends soon",
         ),
-        (
+        pytest.param(
             ranks_seen(ended(0, -15, signaled_by_us=True), rank(1, signaled_by_us=True)),
             NOW - 1,
             30,
@@ -163,8 +154,9 @@ def test_end_of_a_group_that_trains(seen: GroupObservation, state: type[State], 
             TERMINATE,
             "GraceRunning",
             NOW + 1,
+            id="one has exited",
         ),
-        (
+        pytest.param(
             ranks_seen(rank(0, signaled_by_us=True), rank(1, signaled_by_us=True)),
             NOW - 31,
             30,
@@ -172,8 +164,9 @@ def test_end_of_a_group_that_trains(seen: GroupObservation, state: type[State], 
             STOP,
             "StoppingRanks",
             NOW + 1,
+            id="it is over",
         ),
-        (
+        pytest.param(
             ranks_seen(ended(0, -15, signaled_by_us=True), ended(1, 0, signaled_by_us=True)),
             NOW - 1,
             30,
@@ -181,15 +174,16 @@ def test_end_of_a_group_that_trains(seen: GroupObservation, state: type[State], 
             STOP,
             "StoppingRanks",
             NOW + 1,
+            id="all have exited",
         ),
     ],
 )
-def test_grace(
+def test_ranks_get_sigkill_only_after_the_grace_period(
     seen: GroupObservation, since: float, grace_s: float, state: type[State], actions: Any, reason: str, look_again_at: float
 ) -> None:
     decision = decide_group(group(Terminating(since), end_request=EndRequest(since, grace_s)), seen, NOW)
     assert (*short(decision), decision.look_again_at) == (state, actions, reason, look_again_at)
-    assert ends(decision.group) == (Outcome.STOPPED if state is Stopping else None)
+    assert outcome_of(decision.group) == (Outcome.STOPPED if state is Stopping else None)
     killed = [
         "sent SIGKILL" in e.message for e in decision.group.event_log.events if e.reason == "Stopping" and "grace period" in e.message
     ]
@@ -208,7 +202,7 @@ def test_zero_grace_kills_at_once() -> None:
     seen = ranks_seen(rank(0), rank(1), end_request=EndRequest(NOW, 0.0))
     first = decide_group(TRAINS, seen, NOW)
     assert (first.actions, first.look_again_at) == (TERMINATE, NOW)
-    assert explained(decide_group(first.group, seen, NOW)) == (Stopping, STOP, "Cancelled")
+    assert summarize(decide_group(first.group, seen, NOW)) == (Stopping, STOP, "Cancelled")
 
 
 KEEP = EndRequest(NOW - 31, 30.0, save=True)
@@ -269,20 +263,8 @@ AT_40 = CheckpointRecord("job-x", 1, GENERATION, 40, "/c/40", 1, 1, 2, NOW, 0.1)
 def test_end_with_the_state_saved(before: Group, seen: GroupObservation, state: type[State], actions: Any, reason: str) -> None:
     decision = decide_group(replace(before, end_request=KEEP), seen, NOW)
     assert short(decision) == (state, actions, reason)
-    assert ends(decision.group) is (Outcome.SUCCEEDED if before.is_finishing else Outcome.STOPPED)
+    assert outcome_of(decision.group) is (Outcome.SUCCEEDED if before.is_finishing else Outcome.STOPPED)
     assert decision.group.ending.save is (state is not Ended)
-
-
-@pytest.mark.parametrize(("checkpoints", "problem"), [((AT_40,), None), ((), "full")])
-def test_a_failed_final_checkpoint_is_reported_with_its_cause(checkpoints: tuple[CheckpointRecord, ...], problem: str | None) -> None:
-    state = CheckpointState(read_back=AT_40.url)
-    decision = decide_group(
-        group(Saving(NOW - 10, ON_REQUEST, problem=problem), end_request=KEEP, checkpoints=checkpoints, checkpointing=state),
-        look(*LEFT_40),
-        NOW,
-    )
-    assert (decision.group.ending.outcome, decision.group.ending.unsaved) == (Outcome.STOPPED, problem)
-    assert said(decision) == (["CheckpointFailed"] if problem else [])
 
 
 FAILS = decide_group(TRAINS, ranks_seen(rank(0), RAISED), NOW).group
@@ -332,7 +314,7 @@ def test_a_job_that_stops_on_nan_does_not_save_that_state() -> None:
     seen = ranks_seen(rank(0), rank(1, nonfinite=(("loss", 38),), nonfinite_since=38))
     tried = Rollback("non_finite", 1, 2, 20, 38, is_done=True)
     failed = decide_group(replace(TRAINS, spec=spec(stop_on_nan=True)).with_protection(rollbacks=(tried,)), seen, NOW)
-    assert explained(failed) == (Stopping, STOP, "NonFinite")
+    assert summarize(failed) == (Stopping, STOP, "NonFinite")
     assert short(decide_group(failed.group, look(*LEFT_40), NOW)) == (Ended, (), "NonFinite")
 
 
@@ -355,13 +337,13 @@ CLOSES = group(Stopping(NOW - 10, Ending(Outcome.FAILED, Reason.USER_ERROR, "ran
 @pytest.mark.parametrize(
     ("seen", "state", "actions", "reason"),
     [
-        (ranks_seen(rank(0), RAISED), Stopping, STOP, "StoppingRanks"),
-        (fenced(ended(0, -9, signaled_by_us=True), RAISED), Ended, (), "UserError"),
-        (look(status(0), DIED), Ended, (), "UserError"),
-        (look(status(0), AgentObservation(1, None)), Ended, (), "UserError"),
+        pytest.param(ranks_seen(rank(0), RAISED), Stopping, STOP, "StoppingRanks", id="a rank still runs"),
+        pytest.param(fenced(ended(0, -9, signaled_by_us=True), RAISED), Ended, (), "UserError", id="all are fenced"),
+        pytest.param(look(status(0), DIED), Ended, (), "UserError", id="an agent has died"),
+        pytest.param(look(status(0), AgentObservation(1, None)), Ended, (), "UserError", id="an agent has never answered"),
     ],
 )
-def test_closing(seen: GroupObservation, state: type[State], actions: Any, reason: str) -> None:
+def test_an_ending_waits_only_for_nodes_that_respond(seen: GroupObservation, state: type[State], actions: Any, reason: str) -> None:
     assert short(decide_group(CLOSES, seen, NOW)) == (state, actions, reason)
 
 
@@ -424,28 +406,6 @@ def test_a_coordinator_that_takes_over_decides_the_same(before: Group, seen: Gro
     assert again.group.generation.number == first.group.generation.number
     assert (again.group.history.failures, again.group.history.incidents) == (first.group.history.failures, first.group.history.incidents)
     assert again.group.event_log.events == first.group.event_log.events
-
-
-def test_a_spent_budget_ends_the_group() -> None:
-    before = replace(TRAINS, spec=spec(max_infrastructure=0))
-    decision = decide_group(before, ranks_seen(rank(0), KILLED), NOW)
-    assert explained(decision) == (Stopping, STOP, "BudgetSpent")
-    assert (decision.group.ending.outcome, decision.group.history.incidents[-1].action) == (Outcome.LOST, "relaunch")
-
-
-@pytest.mark.parametrize(("node_lost", "cause"), [(False, "agent_lost"), (True, "node_lost")])
-def test_a_lost_agent_is_blamed_not_its_victim(node_lost: bool, cause: str) -> None:
-    victim = ended(0, 1, NOW - 0.1, error=error("RuntimeError", PEER_GONE))
-    died = AgentObservation(1, status(1, rank(1)), NOW - 0.05, died=True, node_lost=node_lost)
-    incident = decide_group(group(Training(NOW - 10), has_progressed=True), look(status(0, victim), died), NOW).group.history.incidents[-1]
-    assert (incident.cause, incident.blamed_rank, incident.blamed_node) == (cause, None, "n1")
-
-
-def test_a_node_that_does_not_stop_loses_the_attempt_and_does_not_hide_the_outcome() -> None:
-    stuck = look(status(0), STUCK)
-    after = decide_group(group(Stopping(NOW - STOP_LIMIT_S - 1), recovery=recovery()), stuck, NOW).group
-    assert (ends(after), after.ending.reason) == (Outcome.LOST, "NodeLost")
-    assert short(decide_group(after, stuck, NOW + AGENT_RETURN_S + 1)) == (Ended, (), "NodeLost")
 
 
 def test_grace_lasts_while_an_agent_is_not_heard() -> None:

@@ -12,17 +12,17 @@ from tests.workers.make import (
     END,
     NOW,
     ended,
+    event_reasons,
     group,
     idle,
     look,
     rank,
     ranks_seen,
+    reason_of,
     recovery,
-    said,
     silent,
     spec,
     status,
-    why,
 )  # fmt: skip
 from workers.contract.agent_messages import RestoreOrder
 from workers.contract.messages import FailureClass, Origin, Outcome, RankReport
@@ -58,7 +58,7 @@ def test_success_may_ask_for_more_than_exit_codes(
     by_node = missing or (None, None)
     seen = look(*(status(n, replace(LEFT_ALL[n], step=steps[n]), missing_files=by_node[n]) for n in (0, 1)))
     decision = decide_group(replace(TRAINS, spec=spec(**asks)), seen, NOW)
-    assert why(decision) == reason
+    assert reason_of(decision) == reason
     if reason == "Incomplete":
         assert said_of_it in decision.group.ending.message
         incident = decision.group.history.incidents[-1]
@@ -68,7 +68,7 @@ def test_success_may_ask_for_more_than_exit_codes(
 def test_a_resumed_rank_that_had_nothing_left_to_do_is_complete() -> None:
     before = replace(TRAINS, spec=spec(steps=40))
     seen = ranks_seen(*(replace(r, step=None, restored=40) for r in LEFT_ALL))
-    assert why(decide_group(before, seen, NOW)) == "Completed"
+    assert reason_of(decide_group(before, seen, NOW)) == "Completed"
 
 
 @pytest.mark.parametrize(("best_step", "asks", "warned"), [(None, {}, True), (40, {}, False), (None, {"files": ("x",)}, False)])
@@ -76,13 +76,13 @@ def test_an_end_without_any_progress_causes_a_warning(best_step: int | None, ask
     before = group(Saving(NOW - 10, SUCCESS), best_step=best_step, reports_steps=best_step is not None, given=spec(**asks))
     after = decide_group(before, idle(), NOW)
     assert after.group.ending.outcome == Outcome.SUCCEEDED
-    assert ("Notice" in said(after)) is warned
+    assert ("Notice" in event_reasons(after)) is warned
 
 
 @pytest.mark.parametrize("trained", [True, False])
 def test_a_job_for_a_trainer_says_if_none_has_trained(trained: bool) -> None:
     before = group(Saving(NOW - 10, SUCCESS), best_step=40, reports_steps=trained, given=replace(spec(files=("x",)), framework="lightning"))
-    assert ("StateNotSaved" in said(decide_group(before, idle(), NOW))) is not trained
+    assert ("StateNotSaved" in event_reasons(decide_group(before, idle(), NOW))) is not trained
 
 
 NAN = rank(1, nonfinite=(("loss", 38),), nonfinite_since=38)
@@ -90,7 +90,7 @@ NAN = rank(1, nonfinite=(("loss", 38),), nonfinite_since=38)
 
 def test_a_non_finite_metric_is_reported_once_per_generation() -> None:
     first = decide_group(TRAINS, ranks_seen(rank(0, nonfinite=(("loss", 39),)), NAN), NOW)
-    assert said(first).count("NonFinite") == 1
+    assert event_reasons(first).count("NonFinite") == 1
     again = decide_group(first.group, ranks_seen(rank(0), replace(NAN, nonfinite=(("loss", 38), ("norm", 40)))), NOW)
     assert [e.message for e in again.group.event_log.events if e.reason == "NonFinite"] == [
         "metric loss on rank 0 became NaN or infinite at step 39",
@@ -108,7 +108,7 @@ def test_a_non_finite_metric_is_reported_once_per_generation() -> None:
 )
 def test_a_job_may_roll_back_on_metrics_that_stay_non_finite(seen: GroupObservation, reason: str) -> None:
     decision = decide_group(replace(TRAINS, spec=spec(stop_on_nan=True)), seen, NOW)
-    assert why(decision) == reason
+    assert reason_of(decision) == reason
     if reason == "non_finite":
         incident = decision.group.history.incidents[-1]
         assert (incident.cause, incident.kind, incident.blamed_rank) == ("non_finite", FailureClass.UNKNOWN, 1)

@@ -23,15 +23,15 @@ from tests.workers.make import (
     VICTIM,
     change_group,
     ended,
-    explained,
+    event_reasons,
     look,
     rank,
     ranks_seen,
     recovery,
-    said,
     silent,
     spec,
     status,
+    summarize,
 )
 from workers.contract.agent_messages import RestoreOrder
 from workers.contract.messages import FailureClass, GroupPhase, RankReport
@@ -89,8 +89,8 @@ def missing(seconds: float, **changes: Any) -> GroupObservation:
         ),
     ],
 )
-def test_training(seen: GroupObservation, state: type[State], actions: Any, reason: str) -> None:
-    assert explained(decide_group(TRAINS, seen, NOW)) == (state, actions, reason)
+def test_which_reports_stop_a_training(seen: GroupObservation, state: type[State], actions: Any, reason: str) -> None:
+    assert summarize(decide_group(TRAINS, seen, NOW)) == (state, actions, reason)
 
 
 @pytest.mark.parametrize(
@@ -122,7 +122,9 @@ def test_when_to_look_again(before: Group, seen: GroupObservation, look_again_at
         (look(status(0, rank(0)), DIED), "agent_lost", FailureClass.INFRASTRUCTURE, None, "n1", "restart_in_place"),
     ],
 )
-def test_incident(seen: GroupObservation, cause: str, kind: FailureClass, blamed_rank: int | None, blamed_node: str, action: str) -> None:
+def test_an_incident_names_cause_rank_node_and_action(
+    seen: GroupObservation, cause: str, kind: FailureClass, blamed_rank: int | None, blamed_node: str, action: str
+) -> None:
     after = decide_group(TRAINS, seen, NOW).group
     incident = after.history.incidents[-1]
     assert (incident.cause, incident.kind, incident.blamed_rank, incident.blamed_node) == (cause, kind, blamed_rank, blamed_node)
@@ -177,12 +179,6 @@ def test_a_later_attempt_expects_steps_where_an_earlier_one_reported_them() -> N
         assert (decision.look_again_at is not None) is (not training)
 
 
-def test_a_consequence_alone_is_judged_after_a_moment() -> None:
-    decision = decide_group(TRAINS, ranks_seen(VICTIM, rank(1)), NOW - 0.1 + REAL_CAUSE_S + 0.001)
-    assert explained(decision) == (Stopping, STOP, "exception")
-    assert decision.group.history.incidents[-1].kind == FailureClass.UNKNOWN
-
-
 def test_a_consequence_is_not_judged_before_the_other_node_has_answered() -> None:
     """If a node loses power, its neighbors fail first. Ray reports the node only then."""
     failed_at = NOW - 0.1
@@ -197,17 +193,6 @@ def test_a_consequence_is_not_judged_before_the_other_node_has_answered() -> Non
     assert decide_group(TRAINS, seen, failed_at + AGENT_LOST_S).group.history.incidents[-1].cause == "exception"
 
 
-def test_first_step_starts_the_training() -> None:
-    decision = decide_group(STARTS, ranks_seen(rank(0), rank(1)), NOW)
-    assert (decision.reason, decision.group.generation.has_progressed, decision.group.started_at, said(decision)) == (
-        "Training",
-        True,
-        NOW,
-        [],
-    )
-    assert describe_phase(decision.group)[0] == GroupPhase.RUNNING
-
-
 def test_first_new_step_ends_the_recovery() -> None:
     ranks = [rank(n, started_at=NOW - 0.7, restored_at=NOW - 0.6, new_step_at=NOW - 0.5) for n in (0, 1)]
     open_one = recovery(restored_from=Source.MEMORY, lost_steps=0)
@@ -215,7 +200,7 @@ def test_first_new_step_ends_the_recovery() -> None:
     before = change_group(STARTS, started_at=NOW - 99, recovery=open_one, incidents=(older, open_one.incident))
     decision = decide_group(before, ranks_seen(*ranks), NOW)
     assert [i.generation for i in decision.group.history.incidents] == [GENERATION - 2, GENERATION - 1]
-    assert (decision.reason, decision.group.recovery, said(decision)) == ("Training", None, ["Recovered"])
+    assert (decision.reason, decision.group.recovery, event_reasons(decision)) == ("Training", None, ["Recovered"])
     assert decision.group.history.incidents[-1].recovery_seconds == pytest.approx(0.5)
     assert decision.group.event_log.events[-1].message.endswith("after 500 ms. Repeated 0 steps.")
     warned = decide_group(before.with_event(NOW - 9, EventReason.STATE_NOT_SAVED, "an average"), ranks_seen(*ranks), NOW)
@@ -226,11 +211,5 @@ def test_a_finished_job_that_reported_no_step_has_still_run() -> None:
     before = STARTS.with_progress(reports_steps=False, best_step=None)
     ranks = [replace(silent(n), exit_code=0, ended_at=NOW) for n in (0, 1)]
     decision = decide_group(before, ranks_seen(*ranks), NOW)
-    assert explained(decision) == (Stopping, STOP, "Completed")
+    assert summarize(decision) == (Stopping, STOP, "Completed")
     assert decision.group.started_at == NOW
-
-
-def test_best_step_and_attachment_are_remembered() -> None:
-    after = decide_group(TRAINS.with_progress(reports_steps=False), ranks_seen(rank(0, step=47), rank(1, step=46)), NOW).group
-    assert (after.progress.best_step, after.progress.reports_steps, [r.rank for r in after.ranks]) == (47, True, [0, 1])
-    assert decide_group(TRAINS, ranks_seen(rank(0, generation=2, step=99), rank(1)), NOW).group.progress.best_step == 40

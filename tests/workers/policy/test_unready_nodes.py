@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from tests.workers.local_agents import led, led_spec
-from tests.workers.make import GENERATION, NOTHING, NOW, ends, group, look, recovery, spec, status
+from tests.workers.make import GENERATION, NOTHING, NOW, group, look, outcome_of, recovery, spec, status
 from workers.agent import node_setup
 from workers.contract.messages import FailureClass, Outcome
 from workers.policy.machine import decide_group
@@ -50,7 +50,7 @@ def test_who_is_to_blame(nodes: Any, waited: float, outcome: Outcome | None, rea
     """At the first start, and in the middle of a recovery: the next placement takes the blamed node last."""
     before = group(Gathering(NOW - waited, Need.LAUNCHERS), recovery=began_with, given=spec(nodes=len(nodes)))
     after = decide_group(before, look(*nodes), NOW).group
-    assert (ends(after), after.ending.reason if after.ending else "") == (outcome, reason)
+    assert (outcome_of(after), after.ending.reason if after.ending else "") == (outcome, reason)
     if outcome is not None:
         (incident,) = after.history.incidents
         assert incident.action == ("relaunch" if outcome is Outcome.LOST else "stop")

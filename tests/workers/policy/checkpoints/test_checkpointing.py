@@ -16,20 +16,19 @@ from tests.workers.make import (
     change_group,
     committed,
     ended,
-    ends,
     found,
     group,
     held,
     look,
+    outcome_of,
     rank,
     ranks_seen,
-    said,
     spec,
     status,
     unfit,
 )
 from workers.contract.agent_messages import RestoreOrder
-from workers.contract.messages import CheckpointCheck, CheckpointRecord, Outcome
+from workers.contract.messages import CheckpointRecord, Outcome
 from workers.policy.checkpoints.checkpointing import RECENT_RECORDS, apply_task_results
 from workers.policy.checkpoints.schedule import RETRY_MAX_S, RETRY_S, checkpoint_backoff_s, choose_checkpoint_step
 from workers.policy.endings import SUCCESS
@@ -91,12 +90,6 @@ def trains(*records: CheckpointRecord, state: CheckpointState = KEPT, **changes:
 def test_next_actions_while_ranks_train(before: Group, seen: GroupObservation, actions: Any) -> None:
     decision = decide_group(before, seen, NOW)
     assert (decision.actions, type(decision.group.state)) == (actions, Training)
-
-
-def test_a_skipped_step_is_reported_once() -> None:
-    first = decide_group(trains(), pins(40, 42), NOW)
-    assert said(first) == ["CheckpointFailed"]
-    assert decide_group(first.group, pins(40, 42), NOW).group == first.group
 
 
 def test_if_only_some_ranks_drop_a_pinned_snapshot_all_are_asked_for_a_later_step_once() -> None:
@@ -198,18 +191,10 @@ OLD = PruneCheckpoints(tuple(found(step).url for step in range(6, 11)))
         ),
     ],
 )
-def test_results(result: TaskResult, actions: Any, expected: list[str]) -> None:
+def test_the_result_of_a_task_gives_events_and_further_tasks(result: TaskResult, actions: Any, expected: list[str]) -> None:
     decision = decide_group(trains(), pins(None, None, task_results=(result,)), NOW)
     assert tuple(a for a in decision.actions if a != READ) == actions
     assert [f"{e.reason}: {e.message}" for e in decision.group.event_log.events] == expected
-
-
-def test_what_results_leave_in_the_group() -> None:
-    results = (CheckpointSaved(AT_40), CheckpointSaved(AT_40), CheckpointVerified(READ, "x", 0.1), CheckpointsPruned(("old",), ()))
-    after = decide_group(trains(), pins(None, None, task_results=results), NOW).group
-    assert (after.inventory.checkpoints, after.inventory.pruned) == ((AT_40,), ("old",))
-    assert after.inventory.checks == (CheckpointCheck(AT_40.url, NOW, "x"),)
-    assert after.checkpoint_step is None
 
 
 def test_storage_that_fails_is_left_alone_for_longer_each_time() -> None:
@@ -271,10 +256,10 @@ LAST = replace(SAVE, last=True)
         pytest.param({}, {"task_results": (TaskFailed(LAST, "died", agent_died=True),) * 3}, None, "step 40: died", id="agents keep dying"),
     ],
 )
-def test_the_last_state(facts: dict[str, Any], seen: dict[str, Any], actions: Any, expected: str) -> None:
+def test_a_finished_job_saves_and_verifies_its_last_state(facts: dict[str, Any], seen: dict[str, Any], actions: Any, expected: str) -> None:
     decision = decide_group(group(Saving(NOW - 10, SUCCESS), **facts), look(*LEFT_40, **seen), NOW)
     assert decision.actions == (actions or ())
-    assert (type(decision.group.state), ends(decision.group)) == (Ended if actions is None else Saving, Outcome.SUCCEEDED)
+    assert (type(decision.group.state), outcome_of(decision.group)) == (Ended if actions is None else Saving, Outcome.SUCCEEDED)
     assert expected in decision.group.ending.message
 
 

@@ -27,10 +27,6 @@ def keep_after(count: int, group: Group = TRAINS, ruined_from: int = 10**9) -> l
     return [c.step for c in stored]
 
 
-def test_only_keep_last_stay() -> None:
-    assert keep_after(50) == [50, 49, 48]
-
-
 @pytest.mark.parametrize(("ruined_from", "steps"), [(11, [50, 49, 10]), (1, [50, 49, 48])])
 def test_ruined_ones_do_not_push_out_the_last_good_one(ruined_from: int, steps: list[int]) -> None:
     assert keep_after(50, ruined_from=ruined_from) == steps

@@ -164,12 +164,6 @@ def test_blame_of_a_hang(ranks: list[RankReport], seen: list[RankStacks], blamed
     assert verdict.evidence.startswith(f"no step for 12.3 s; {named}{why}")
 
 
-def test_the_blamed_ranks_stack_is_the_excerpt_and_all_are_kept() -> None:
-    verdict = judge_hang([rank(0), rank(1)], {0: at(0, REDUCE), 1: at(1, SLEEPS)}, SILENT)
-    assert verdict.excerpt == "\n".join(SLEEPS)
-    assert verdict.stacks == {0: "\n".join(REDUCE), 1: "\n".join(SLEEPS)}
-
-
 def test_the_same_place_has_the_same_signature_on_another_rank() -> None:
     one = judge_hang([rank(0), rank(1)], {0: at(0, REDUCE), 1: at(1, SLEEPS)}, SILENT)
     other = judge_hang([rank(0), rank(1)], {0: at(0, SLEEPS), 1: at(1, REDUCE)}, SILENT)

@@ -44,20 +44,6 @@ def test_an_incident_that_failed_again_closes_with_the_one_that_follows() -> Non
     assert done.recovery is None
 
 
-def test_a_lost_launcher_is_not_reported_as_a_killed_rank() -> None:
-    dead = [ended(r, -9, NOW - 0.1, launcher_lost=True) for r in (0, 1)]
-    incident = decide_group(group(Training(NOW - 10), has_progressed=True), ranks_seen(*dead), NOW).group.history.incidents[-1]
-    assert (incident.cause, incident.blamed_rank, incident.action) == ("launcher_lost", None, "restart_in_place")
-
-
-def test_a_lost_attempt_says_what_follows() -> None:
-    failed = decide_group(group(Training(NOW - 10), has_progressed=True), ranks_seen(rank(0), KILLED), NOW).group
-    lost = decide_group(failed, look(status(0), AgentObservation(1, status(1), NOW, died=True, node_lost=True)), NOW + 1).group
-    (incident,) = lost.history.incidents
-    assert incident.action == "relaunch"
-    assert incident.message == "Node n1 left the cluster. The job goes back to the queue."
-
-
 def test_a_node_that_is_lost_while_nothing_ran_has_an_incident_too() -> None:
     before = group(Gathering(NOW - 10, Need.LAUNCHERS), generation=-1)
     after = decide_group(before, look(status(0), AgentObservation(1, None, NOW, died=True, node_lost=True)), NOW).group

@@ -75,7 +75,7 @@ def warnings(after: Group) -> list[str]:
         pytest.param(both(exit_code=0, ended_at=NOW), {}, UNSEEN, id="a short job"),
     ],
 )
-def test_the_level(ranks: list[RankReport], fields: dict[str, Any], report: ProtectionReport | None) -> None:
+def test_the_ranks_show_the_level_of_protection(ranks: list[RankReport], fields: dict[str, Any], report: ProtectionReport | None) -> None:
     assert decide(new_job(**fields), ranks).protection.report == report
 
 

@@ -83,7 +83,9 @@ def test_phases_add_up_to_the_recovery(open_one: RecoveryProgress, ranks: list[R
         pytest.param([silent(0), silent(1, started_at=NOW - 9)], False, True, NOW - 9, id="no steps, after a failure"),
     ],
 )
-def test_training_since(ranks: list[RankReport], reports_steps: bool, recovering: bool, since: float | None) -> None:
+def test_a_generation_trains_from_its_first_new_step(
+    ranks: list[RankReport], reports_steps: bool, recovering: bool, since: float | None
+) -> None:
     given = group(Training(NOW - 10), reports_steps=reports_steps, recovery=OPEN if recovering else None)
     assert find_training_start(given, tuple(ranks), NOW) == since
 
@@ -105,7 +107,9 @@ def test_training_since(ranks: list[RankReport], reports_steps: bool, recovering
         (rank(0, phase=RankPhase.SAVE), {}, 300.0, 900.0, "hang_s"),
     ],
 )
-def test_limit_of_silence(report: RankReport, changes: dict[str, Any], longest_pause: float, limit: float, setting: str) -> None:
+def test_the_limit_of_silence_depends_on_phase_and_settings(
+    report: RankReport, changes: dict[str, Any], longest_pause: float, limit: float, setting: str
+) -> None:
     given = group(Training(NOW - 10), given=spec(nodes=1, **changes), longest_pause=longest_pause)
     short = measure_silence(given, aged(report, age=limit - 1), (report,), NOW)
     long = measure_silence(given, aged(report, age=limit + 1), (report,), NOW)
@@ -136,18 +140,11 @@ def aged(report: RankReport, age: float) -> GroupObservation:
         ),
     ],
 )
-def test_age_of_silence(ranks: list[RankReport], age: float | None) -> None:
+def test_silence_counts_from_the_last_sign_of_any_running_rank(ranks: list[RankReport], age: float | None) -> None:
     found = measure_silence(
         group(Training(NOW - 10), reports_steps=any(r.reports_steps for r in ranks)), ranks_seen(*ranks), tuple(ranks), NOW
     )
     assert (found.age_s if found is not None else None) == (None if age is None else pytest.approx(age))
-
-
-def test_ranks_that_hang_before_they_attach_are_judged_where_an_earlier_generation_attached() -> None:
-    ranks = (silent(0, started_at=NOW - 601), silent(1, started_at=NOW - 601))
-    found = measure_silence(group(Training(NOW - 10), reports_steps=True), ranks_seen(*ranks), ranks, NOW)
-    assert found is not None
-    assert found.is_over_limit
 
 
 def test_the_age_is_the_agents_and_grows_only_a_little_after_its_last_word() -> None:

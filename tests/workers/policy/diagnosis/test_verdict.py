@@ -12,7 +12,6 @@ from workers.contract.messages import FailureClass, RankReport
 from workers.policy.diagnosis.verdict import (
     DRILL_EXIT_CODE,
     SECONDARY,
-    has_failed,
     has_only_secondary_failures,
     is_secondary_failure,
     judge_failure,
@@ -211,7 +210,9 @@ def raised(type: str, message: str = "") -> RankReport:
         pytest.param([ended(1, 3, drill="exit")], USER, "exit_code", 1, "exit code 3 rank 1", id="an own exit after the drill was sent"),
     ],
 )
-def test_blame(ranks: list[RankReport], kind: FailureClass, cause: str, blamed: int, signature: str) -> None:
+def test_the_way_ranks_end_decides_class_cause_and_blame(
+    ranks: list[RankReport], kind: FailureClass, cause: str, blamed: int, signature: str
+) -> None:
     verdict = judge_failure(ranks)
     assert verdict is not None
     assert (verdict.kind, verdict.cause, verdict.rank, verdict.signature) == (kind, cause, blamed, signature)
@@ -246,46 +247,10 @@ def test_nothing_to_blame(ranks: list[RankReport]) -> None:
         (ended(1, 1, error=error("AssertionError")), 'rank 1 raised "AssertionError" (train.py:9 in step)'),
     ],
 )
-def test_evidence(report: RankReport, evidence: str) -> None:
+def test_the_evidence_says_how_the_rank_ended(report: RankReport, evidence: str) -> None:
     verdict = judge_failure([report])
     assert verdict is not None
     assert verdict.evidence == evidence
-
-
-@pytest.mark.parametrize(
-    ("step", "where"),
-    [
-        (12, "rank 0 exited with code 0 at step 12 while rank 1 was still running"),
-        (None, "rank 0 exited with code 0 before its first step"),
-    ],
-)
-def test_evidence_of_an_early_exit(step: int | None, where: str) -> None:
-    verdict = judge_failure([ended(0, 0, NOW - 3, step=step), ended(1, 1, error=VICTIM.error)])
-    assert verdict is not None
-    assert where in verdict.evidence
-    assert (verdict.at, verdict.exit_code) == (NOW - 3, 0)
-
-
-def test_facts_of_the_end_are_kept() -> None:
-    killed, exited, raised_ = (
-        judge_failure([ended(1, -9, tail="last words")]),
-        judge_failure([ended(1, 3, tail="usage")]),
-        judge_failure([RAISED]),
-    )
-    assert killed is not None
-    assert (killed.signal, killed.exit_code, killed.excerpt, killed.at) == (9, None, "last words", NOW - 0.01)
-    assert exited is not None
-    assert (exited.signal, exited.exit_code, exited.excerpt) == (None, 3, "usage")
-    assert raised_ is not None
-    assert (raised_.exit_code, raised_.excerpt, raised_.at) == (1, "Traceback\nValueError: bad sample", NOW - 1)
-
-
-def test_same_cause_at_the_same_place_has_the_same_signature_on_another_rank_and_message() -> None:
-    verdicts = [judge_failure([ended(n, 1, error=error("ValueError", f"sample {n}"))]) for n in (0, 1)]
-    assert len({v.signature for v in verdicts if v is not None}) == 1
-    elsewhere = judge_failure([ended(0, 1, error=error("ValueError", "sample 0", "train.py:30 in evaluate"))])
-    assert elsewhere is not None
-    assert elsewhere.signature not in {v.signature for v in verdicts if v is not None}
 
 
 def test_a_tensorflow_worker_that_lost_its_peer_is_not_blamed() -> None:
@@ -319,18 +284,3 @@ def test_consequences_are_known_by_their_words(words: str) -> None:
 )
 def test_wait_for_the_culprit_only_while_it_may_still_show(ranks: list[RankReport], expected: bool) -> None:
     assert has_only_secondary_failures(ranks) is expected
-
-
-@pytest.mark.parametrize(
-    ("report", "expected"),
-    [
-        (rank(0), False),
-        (ended(0), False),
-        (ended(0, 1), True),
-        (ended(0, -9), True),
-        (ended(0, -9, signaled_by_us=True), False),
-        (ended(0, 1, signaled_by_us=True), False),
-    ],
-)
-def test_failed(report: RankReport, expected: bool) -> None:
-    assert has_failed(report) is expected

@@ -16,13 +16,13 @@ from tests.workers.make import (
     change_group,
     committed,
     ended,
+    event_reasons,
     found,
     idle,
     rank,
     ranks_seen,
-    said,
+    reason_of,
     spec,
-    why,
 )
 from workers.contract.messages import RankReport
 from workers.contract.protection import Rollback
@@ -72,9 +72,13 @@ def tried(cause: str, group: Group = TRAINS, count: int = 1) -> Group:
         pytest.param(TRAINS.with_inventory(checkpoints=(replace(RUINED, finite=False),)), rank(1), "non_finite", id="metrics agree"),
     ],
 )
-def test_nan(before: Group, report: RankReport, reason: str) -> None:
+def test_nan_that_lasts_gets_one_rollback_and_then_ends_the_job(before: Group, report: RankReport, reason: str) -> None:
     decision = decide_group(before, ranks_seen(rank(0), report), NOW)
-    assert (why(decision), "Diverged" in said(decision), decision.group.history.failures) == (reason, reason == "non_finite", ())
+    assert (reason_of(decision), "Diverged" in event_reasons(decision), decision.group.history.failures) == (
+        reason,
+        reason == "non_finite",
+        (),
+    )
     assert ("`keepstep retry job-x --step 20`" in (decision.group.ending.message if decision.group.ending else "")) == (
         reason == "NonFinite"
     )
@@ -82,26 +86,26 @@ def test_nan(before: Group, report: RankReport, reason: str) -> None:
 
 @pytest.mark.parametrize(("step", "reason"), [(37, "Training"), (38, "non_finite")])
 def test_the_write_of_a_good_checkpoint_ends_first(step: int, reason: str) -> None:
-    assert why(decide_group(TRAINS, ranks_seen(rank(0), NAN, tasks=frozenset({SaveCheckpoint(GENERATION, step)})), NOW)) == reason
+    assert reason_of(decide_group(TRAINS, ranks_seen(rank(0), NAN, tasks=frozenset({SaveCheckpoint(GENERATION, step)})), NOW)) == reason
 
 
 def test_a_job_may_allow_nan() -> None:
     seen = ranks_seen(rank(0), NAN)
     decision = decide_group(decide_group(replace(TRAINS, spec=spec(divergence="warn")), seen, NOW).group, seen, NOW)
-    assert (why(decision), said(decision), decision.group.protection.good_steps) == ("Training", ["Diverged"], (37,))
+    assert (reason_of(decision), event_reasons(decision), decision.group.protection.good_steps) == ("Training", ["Diverged"], (37,))
 
 
 def test_nan_during_a_suspend_is_not_saved() -> None:
     before = replace(TRAINS.enter(Terminating(NOW)), end_request=replace(END, save=True))
     decision = decide_group(before, ranks_seen(ended(0), ended(1, nan_step=40)), NOW)
-    assert (why(decision), decision.group.is_rolling_back) == ("Cancelled", True)
+    assert (reason_of(decision), decision.group.is_rolling_back) == ("Cancelled", True)
 
 
 @pytest.mark.parametrize(("stops", "reason"), [(False, "Training"), (True, "NonFinite")])
 def test_a_job_without_snapshots_says_what_it_cannot_do(stops: bool, reason: str) -> None:
     seen = ranks_seen(*(rank(n, restored_at=None, **METRICS) for n in (0, 1)))
     decision = decide_group(replace(TRAINS, spec=spec(stop_on_nan=stops)), seen, NOW)
-    assert why(decision) == reason
+    assert reason_of(decision) == reason
     assert "snapshots" in decision.group.event_log.events[-1].message
 
 
@@ -116,7 +120,7 @@ def test_the_message_names_all_steps_since_the_last_valid_sample(finite_step: in
 def test_a_job_that_ends_on_nan_metrics_warns_unless_its_weights_are_valid(changes: dict[str, Any], warns: bool) -> None:
     before = change_group(TRAINS.enter(Saving(NOW, SUCCESS)), checkpoints=(), ranks=(ended(0, **METRICS | changes),))
     decision = decide_group(before, idle(), NOW)
-    assert (why(decision), "Diverged" in said(decision)) == ("Completed", warns)
+    assert (reason_of(decision), "Diverged" in event_reasons(decision)) == ("Completed", warns)
 
 
 NAN_ON_PURPOSE = tuple(replace(found(step), ruined=step > 10) for step in range(90, 0, -10))
@@ -135,7 +139,7 @@ def test_the_last_checkpoint_before_an_alarm_stays_despite_older_nan() -> None:
 @pytest.mark.parametrize("report", [FRESH, PASSED])
 def test_nan_without_a_rollback_gets_one_event(report: RankReport) -> None:
     seen = ranks_seen(rank(0), report)
-    assert said(decide_group(decide_group(TRAINS, seen, NOW).group, seen, NOW)) == ["NonFinite"]
+    assert event_reasons(decide_group(decide_group(TRAINS, seen, NOW).group, seen, NOW)) == ["NonFinite"]
 
 
 @pytest.mark.parametrize(

@@ -9,7 +9,7 @@ import pytest
 
 from keepstep.protocol.replicas import ReplicaDigest
 from orchestrator.nodes.rules.suspects import gives_strike
-from tests.workers.make import GENERATION, NOW, chosen, group, held, look, rank, said, spec, status, why, with_memory
+from tests.workers.make import GENERATION, NOW, chosen_state, event_reasons, group, held, look, rank, reason_of, spec, status, with_memory
 from tests.workers.make import found as stored
 from workers.contract.protection import Rollback
 from workers.policy.endings import SUCCESS
@@ -60,14 +60,18 @@ def decide_until_named(seen: GroupObservation, *rollbacks: Rollback) -> GroupDec
 def test_the_node_of_an_outlier_gets_a_strike_and_the_job_pays_nothing() -> None:
     decision = decide_until_named(pinned("aab"))
     (incident,) = decision.group.history.incidents
-    assert (decision.group.state, said(decision), decision.group.history.failures) == (Stopping(NOW), ["ReplicasDiffer", "Failure"], ())
+    assert (decision.group.state, event_reasons(decision), decision.group.history.failures) == (
+        Stopping(NOW),
+        ["ReplicasDiffer", "Failure"],
+        (),
+    )
     assert (incident.blamed_node, gives_strike(incident)) == (rank(2).node_id, True)
 
 
 @pytest.mark.parametrize(("earlier_step", "reason"), [(38, "NeedsAction"), (-900, "replicas_differ")], ids=["again", "long after"])
 def test_a_difference_gets_one_rollback(earlier_step: int, reason: str) -> None:
     earlier = Rollback("replicas_differ", 1, GENERATION - 1, earlier_step - 1, earlier_step, is_done=True)
-    assert why(decide_until_named(pinned("aab"), earlier)) == reason
+    assert reason_of(decide_until_named(pinned("aab"), earlier)) == reason
 
 
 def test_no_restart_uses_snapshots_that_may_mix_replicas() -> None:
@@ -84,7 +88,7 @@ def stopped(values: str) -> GroupObservation:
 @pytest.mark.parametrize(("values", "step"), [("aa-", 40), ("abc", 30), ("ab-", 30)])
 def test_digests_are_compared_before_a_restart(values: str, step: int) -> None:
     before = group(Restoring(NOW - 10), given=spec(3), incarnations={n: f"i{n}" for n in range(3)})
-    assert chosen(decide_group(before.with_generation(number=GENERATION), stopped(values), NOW).group).step == step
+    assert chosen_state(decide_group(before.with_generation(number=GENERATION), stopped(values), NOW).group).step == step
 
 
 @pytest.mark.parametrize(("values", "saves"), [("aa", True), ("ab", False)])

@@ -12,7 +12,7 @@ from tests.workers.make import (
     NOW,
     TRAINS,
     change_group,
-    chosen,
+    chosen_state,
     committed,
     found,
     group,
@@ -54,17 +54,19 @@ def repeating() -> Group:
         pytest.param((found(40),), "Launching", 0, id="the start"),
     ],
 )
-def test_where_it_goes(before: Group, catalog: tuple[CatalogEntry, ...] | None, reason: str, step: int | None) -> None:
+def test_a_rollback_goes_to_the_newest_good_checkpoint(
+    before: Group, catalog: tuple[CatalogEntry, ...] | None, reason: str, step: int | None
+) -> None:
     decision = decide_group(before, with_memory((40,), (40,), catalog=catalog), NOW)
-    assert (decision.reason, chosen(decision.group) and chosen(decision.group).step) == (reason, step)
+    assert (decision.reason, chosen_state(decision.group) and chosen_state(decision.group).step) == (reason, step)
     assert any("goes back to its start" in event.message for event in decision.group.event_log.events) == (step == 0)
 
 
-def test_it_never_abandons_the_origin() -> None:
+def test_a_rollback_never_abandons_the_origin() -> None:
     stopped = roll_back(replace(TRAINS, spec=spec(origin=Origin("job-y", found(30).url, 30))), NOW, VERDICT, 29, 31).group.enter(
         Stopping(NOW)
     )
-    assert chosen(decide_group(stopped, idle(catalog=(found(30),)), NOW).group).step == 30
+    assert chosen_state(decide_group(stopped, idle(catalog=(found(30),)), NOW).group).step == 30
 
 
 def test_storage_that_stays_away_does_not_bring_the_snapshots_back() -> None:
@@ -92,12 +94,12 @@ def test_repeated_steps_are_progress_at_no_cost() -> None:
 @pytest.mark.parametrize(("newest", "step"), [(found(40), 20), (replace(found(40), attempt=1, generation=NEXT), 40)])
 def test_a_later_restart_takes_only_repeated_steps(newest: CatalogEntry, step: int) -> None:
     after = decide_group(repeating().enter(Restoring(NOW)), with_memory((41,), (41,), catalog=(newest, found(20))), NOW).group
-    assert (chosen(after).source, chosen(after).step) == (Source.STORAGE, step)
+    assert (chosen_state(after).source, chosen_state(after).step) == (Source.STORAGE, step)
 
 
 def test_the_mark_in_storage_is_enough_for_a_later_attempt() -> None:
     seen = idle(catalog=(replace(found(40), abandoned=True), found(20)))
-    assert chosen(decide_group(group(Restoring(NOW - 10)), seen, NOW).group).step == 20
+    assert chosen_state(decide_group(group(Restoring(NOW - 10)), seen, NOW).group).step == 20
 
 
 @pytest.mark.parametrize(("step", "is_tried"), [(21, True), (38, True), (138, True), (139, False)])

@@ -54,7 +54,7 @@ CHOICES = {
 
 
 @pytest.mark.parametrize(("sketches", "changes", "expected"), CHOICES.values(), ids=CHOICES)
-def test_the_restored_step(sketches: list[SketchHeader], changes: dict[str, Any], expected: int) -> None:
+def test_a_restart_goes_back_only_to_verify_cheaply(sketches: list[SketchHeader], changes: dict[str, Any], expected: int) -> None:
     (launch,) = locate(group(Restoring(NOW - 10), **{"recovery": recovery()} | changes), *sketches).actions
     assert launch.restore.step == expected
 

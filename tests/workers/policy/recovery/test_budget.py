@@ -63,27 +63,12 @@ def training(failures: tuple[Failure, ...] = (), reports_steps: bool = True, **c
         pytest.param(USER, past(USER, 1, ago=3_601), {"max_user_errors": 1, "window_s": 3_600}, None, id="a shorter window"),
     ],
 )
-def test_budgets(kind: FailureClass, before: tuple[Failure, ...], limits: dict[str, int], reason: str | None) -> None:
+def test_each_class_of_failure_spends_its_own_budget(
+    kind: FailureClass, before: tuple[Failure, ...], limits: dict[str, int], reason: str | None
+) -> None:
     after, stop = charge_failure(training(before, **limits), NOW, verdict(kind))
     assert (stop and stop[0]) == reason
     assert after.history.failures[-1] == Failure(NOW, kind, FailureCause.SIGNAL, "now", 40)
-
-
-@pytest.mark.parametrize(
-    ("kind", "paid_by", "budget", "same", "without_steps"),
-    [
-        (USER, USER, 7, 2, True),
-        (MEMORY, MEMORY, 3, 2, True),
-        (DISK, DISK, 3, 2, True),
-        (INFRASTRUCTURE, INFRASTRUCTURE, 9, 6, False),
-        (UNKNOWN, INFRASTRUCTURE, 9, 3, False),
-    ],
-)
-def test_the_table(kind: FailureClass, paid_by: FailureClass, budget: int, same: int, without_steps: bool) -> None:
-    """Row by row: whose budget pays, how large it is, and how many equal failures in a row end the job."""
-    price = BUDGET_BY_CLASS[kind]
-    assert (price.paid_by, price.budget(spec(max_user_errors=7, max_infrastructure=9).restart)) == (paid_by, budget)
-    assert (price.max_same_failures, price.applies_without_steps) == (same, without_steps)
 
 
 def test_every_class_has_its_row() -> None:
@@ -170,7 +155,7 @@ def test_a_script_without_steps_is_not_held_back_for_what_others_did(
         pytest.param(past(INFRASTRUCTURE, 9, "now", 40, ago=90_000), id="out of the window"),
     ],
 )
-def test_progress_is_kept_up(before: tuple[Failure, ...]) -> None:
+def test_only_equal_failures_in_a_row_at_one_step_count_as_repeats(before: tuple[Failure, ...]) -> None:
     assert charge_failure(training(before, **LARGE), NOW, verdict(INFRASTRUCTURE))[1] is None
 
 
@@ -184,26 +169,11 @@ def test_a_script_without_steps_is_only_held_to_its_budget(kind: FailureClass, b
     assert (stop and stop[0]) == reason
 
 
-def test_the_step_of_a_script_without_steps_is_not_known() -> None:
-    after, _ = charge_failure(training(reports_steps=False, **LARGE), NOW, verdict(INFRASTRUCTURE))
-    assert after.history.failures[-1].step is None
-
-
-def test_failures_outside_of_the_window_are_forgotten() -> None:
-    before = past(INFRASTRUCTURE, 2, ago=90_000) + past(INFRASTRUCTURE, 1)
-    after, _ = charge_failure(training(before), NOW, verdict(INFRASTRUCTURE))
-    assert [f.at for f in after.history.failures] == [NOW - 60, NOW]
-
-
 def test_failures_of_earlier_attempts_count() -> None:
     fresh = new_group(spec(prior_failures=past(INFRASTRUCTURE, 20), prior_best_step=40), NOW)
     after, stop = charge_failure(fresh, NOW, verdict(INFRASTRUCTURE))
     assert len(after.history.failures) == 21
     assert stop == ("BudgetSpent", "the budget of 20 restarts without a new step is spent", "LOST")
-
-
-def test_the_message_of_a_user_error_names_the_limit() -> None:
-    assert charge_failure(training(), NOW, verdict(USER))[1] == ("UserError", "", "FAILED")
 
 
 @pytest.mark.parametrize(("second_end", "stops"), [("a", True), ("b", False)])

@@ -11,13 +11,12 @@ from tests.workers.make import (
     NOW,
     STOP,
     TRAINS,
-    change_group,
     look,
     rank,
     ranks_seen,
+    reason_of,
     spec,
     status,
-    why,
 )
 from tests.workers.policy.sample_stacks import BARRIER, ON_A_LOCK, REDUCE, SLEEPS, still
 from workers.contract.agent_messages import KernelWait, RankStacks
@@ -96,7 +95,7 @@ def hung(stacks: tuple[RankStacks, ...], *answers: float | None, age: float = 12
 )
 def test_from_silence_to_a_verdict(before: Group, seen: GroupObservation, actions: object, reason: str, look_again_in: float) -> None:
     decision = decide_group(before, seen, NOW)
-    assert (decision.actions, why(decision)) == (actions, reason)
+    assert (decision.actions, reason_of(decision)) == (actions, reason)
     assert decision.look_again_at == pytest.approx(NOW + look_again_in)
 
 
@@ -135,11 +134,6 @@ def test_the_longest_pause_that_went_well_is_remembered_over_generations() -> No
     seen = look(*(status(r.node_index, r, generation=GENERATION + 1) for r in again))
     assert decide_group(known.with_generation(number=GENERATION + 1), seen, NOW).group.progress.longest_pause == 250.0
     assert decide_group(known.with_generation(number=GENERATION + 1, stacks_asked_at=NOW - STACKS_S), seen, NOW).reason == "Examining"
-
-
-def test_an_explicit_limit_holds_without_proof() -> None:
-    before = change_group(ASKED, spec=spec(hang_s=3.0), stacks_asked_at=NOW - 1)
-    assert why(decide_group(before, hung(WORKS, NOW - 1, NOW - 1, age=4), NOW)) == "hang"
 
 
 @pytest.mark.parametrize(

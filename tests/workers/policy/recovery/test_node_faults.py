@@ -21,16 +21,16 @@ from tests.workers.make import (
     TRAINS,
     committed,
     ended,
-    ends,
     error,
-    explained,
     look,
+    outcome_of,
     rank,
     ranks_seen,
     recovery,
     short,
     spec,
     status,
+    summarize,
 )
 from workers.contract.assignment import Assignment
 from workers.contract.health import NodeFault
@@ -83,20 +83,20 @@ def test_a_job_without_steps_is_suspended_only_if_its_network_keeps_failing(gap_
 
 
 def test_a_kill_from_outside_does_not_wait_for_the_health() -> None:
-    assert explained(decide_group(ON_GPUS, ranks_seen(rank(0), KILLED), NOW)) == (Stopping, STOP, "signal")
+    assert summarize(decide_group(ON_GPUS, ranks_seen(rank(0), KILLED), NOW)) == (Stopping, STOP, "signal")
 
 
 @pytest.mark.parametrize(("faults", "reason"), [({}, "UserError"), ({1: XID}, "hardware"), ({0: XID}, "hardware")])
 def test_the_health_decides_whose_error_it_is(faults: dict[int, NodeFault], reason: str) -> None:
     decision = decide_group(ON_GPUS, ranks_seen(rank(0), RAISED, health=HealthReading(GENERATION, faults)), NOW)
-    assert explained(decision) == (Stopping, STOP, reason)
+    assert summarize(decision) == (Stopping, STOP, reason)
     assert decision.group.history.incidents[-1].blamed_node == f"n{next(iter(faults), 1)}"
 
 
 def test_a_fatal_fault_stops_the_ranks_at_once_and_is_one_incident() -> None:
     writing = frozenset({SaveCheckpoint(GENERATION, 30)})
     stopping = decide_group(WITH_SPARE, ranks_seen(rank(0), rank(1), assignment=BROKEN, inactive_agents=SPARE, tasks=writing), NOW)
-    assert explained(stopping) == (Stopping, STOP, "hardware")
+    assert summarize(stopping) == (Stopping, STOP, "hardware")
     after = decide_group(stopping.group, look(*LEFT_40, assignment=BROKEN, inactive_agents=SPARE), NOW).group
     (incident,) = after.history.incidents
     assert after.spec.active_indexes == (0, 2)
@@ -119,7 +119,7 @@ def fail_twice(first: RankReport, second: RankReport, **changes: Any) -> Group:
 @pytest.mark.parametrize("second", [ECC, RAISED])
 def test_a_second_failure_of_a_gpu_without_a_known_fault_loses_the_attempt(second: RankReport) -> None:
     after = fail_twice(ECC, second)
-    assert (ends(after), after.ending.reason) == (Outcome.LOST, "CannotStart")
+    assert (outcome_of(after), after.ending.reason) == (Outcome.LOST, "CannotStart")
     assert [(each.cause, each.blamed_node, each.action) for each in after.history.incidents] == [("hardware", "n1", "relaunch")]
 
 
@@ -159,7 +159,7 @@ def test_without_a_free_node_a_group_saves_then_frees_its_nodes() -> None:
     assert short(decide_without_spare(saved, 10 + BROKEN_S)) == (Gathering, (), "WaitingForNodes")
     over = decide_without_spare(saved, 11 + BROKEN_S)
     assert short(over) == (Ended, (), "NodeLost")
-    assert (ends(over.group), over.group.ending.unsaved, len(over.group.history.incidents)) == (Outcome.LOST, None, 1)
+    assert (outcome_of(over.group), over.group.ending.unsaved, len(over.group.history.incidents)) == (Outcome.LOST, None, 1)
 
 
 def test_without_a_free_node_an_elastic_group_saves_then_shrinks() -> None:

@@ -19,17 +19,17 @@ from tests.workers.make import (
     TERMINATE,
     committed,
     ended,
-    ends,
-    explained,
+    event_reasons,
     group,
     look,
+    outcome_of,
     rank,
     recovery,
-    said,
     short,
     silent,
     spec,
     status,
+    summarize,
 )
 from workers.contract.agent_messages import BrokenLink, SnapshotCopy
 from workers.contract.assignment import Assignment
@@ -111,7 +111,9 @@ ELASTIC = {"elastic": True, "short_of_nodes_since": NOW - 10}
         pytest.param(2, {"elastic": True}, (3, 4), (), (0, 1, 3), id="grows"),
     ],
 )
-def test_the_best_lineup(size: int, membership: dict[str, Any], ready: tuple[int, ...], warming: tuple[int, ...], lineup: Any) -> None:
+def test_which_nodes_train_next(
+    size: int, membership: dict[str, Any], ready: tuple[int, ...], warming: tuple[int, ...], lineup: Any
+) -> None:
     given = trained(Gathering(NOW - 10, Need.NODES), (), membership, given=replace(spec(3, min_nodes=2), nodes=tuple(PLACES[:size])))
     spares = tuple(SpareNode(PLACES[index], None if index in ready else NOW) for index in ready + warming)
     assert choose_active_nodes(given.with_membership(spares=spares), NOW) == (lineup and tuple(PLACES[index] for index in lineup))
@@ -120,15 +122,23 @@ def test_the_best_lineup(size: int, membership: dict[str, Any], ready: tuple[int
 @pytest.mark.parametrize(
     ("spares", "agents", "waited_s", "expected"),
     [
-        ((2,), (status(0, rank(0)), GONE), 1, (Stopping, STOP, "StoppingRanks")),
-        ((2,), (status(0), replace(GONE, ranks_ended_by=NOW + 1)), 1, (Stopping, STOP, "StoppingRanks")),
-        ((2,), (status(0), GONE), 1, (Gathering, (ReleaseNode(PLACES[1]),), "LineupChanged")),
-        ((), (status(0), GONE), 899, (Gathering, (), "WaitingForNodes")),
-        ((), (status(0), GONE), 901, (Ended, (), "NodeLost")),
-        ((), (replace(GONE, index=0), GONE), 1, (Ended, (), "NodeLost")),
+        pytest.param((2,), (status(0, rank(0)), GONE), 1, (Stopping, STOP, "StoppingRanks"), id="a survivor's rank still runs"),
+        pytest.param(
+            (2,),
+            (status(0), replace(GONE, ranks_ended_by=NOW + 1)),
+            1,
+            (Stopping, STOP, "StoppingRanks"),
+            id="the lost node's ranks may still run",
+        ),
+        pytest.param((2,), (status(0), GONE), 1, (Gathering, (ReleaseNode(PLACES[1]),), "LineupChanged"), id="the spare takes over"),
+        pytest.param((), (status(0), GONE), 899, (Gathering, (), "WaitingForNodes"), id="no spare yet"),
+        pytest.param((), (status(0), GONE), 901, (Ended, (), "NodeLost"), id="no spare in time"),
+        pytest.param((), (replace(GONE, index=0), GONE), 1, (Ended, (), "NodeLost"), id="all nodes are lost"),
     ],
 )
-def test_replacing(spares: tuple[int, ...], agents: tuple[Any, ...], waited_s: float, expected: tuple[Any, ...]) -> None:
+def test_a_lost_node_is_replaced_once_all_ranks_have_ended(
+    spares: tuple[int, ...], agents: tuple[Any, ...], waited_s: float, expected: tuple[Any, ...]
+) -> None:
     state = Stopping(NOW - 1) if waited_s == 1 else Gathering(NOW - waited_s, Need.NODES)
     before = trained(state, spares, recovery=recovery())
     assert short(decide_group(before, look(*agents, inactive_agents=(SPARE,)), NOW)) == expected
@@ -163,7 +173,7 @@ def test_changed_data_on_a_replacement_ends_the_job_but_on_an_idle_spare_does_no
     ).group
     assert (end.ending.reason, "'a.txt' is gone" in end.ending.message) == ("UserError", True)
     idle = decide_group(trained(Training(NOW - 10)), look(status(0, rank(0)), status(1, rank(1)), inactive_agents=(spare,)), NOW)
-    assert (type(idle.group.state), said(idle)) == (Training, ["NodesChanged"])
+    assert (type(idle.group.state), event_reasons(idle)) == (Training, ["NodesChanged"])
 
 
 def test_a_spare_that_cannot_start_is_released_and_not_asked_for_again() -> None:
@@ -172,7 +182,7 @@ def test_a_spare_that_cannot_start_is_released_and_not_asked_for_again() -> None
         before, look(status(0), GONE, inactive_agents=(AgentObservation(2, status(2, ready=False, problem="no torch")),)), NOW
     )
     report = build_node_report(decision.group)
-    assert (decision.actions, said(decision)) == ((ReleaseNode(PLACES[2]),), ["NodesChanged"])
+    assert (decision.actions, event_reasons(decision)) == ((ReleaseNode(PLACES[2]),), ["NodesChanged"])
     assert (report.missing, report.shunned, report.held) == (1, {"n2"}, {0, 1, 2})
     late = look(status(0), GONE, released=frozenset({2}), assignment=Assignment((PLACES[2],)))
     assert build_node_report(decide_group(decision.group, late, NOW).group).held == {0, 1}
@@ -235,7 +245,7 @@ def test_a_script_without_snapshots_gets_sigterm_and_its_exit_is_not_a_success()
     asked = decide_group(before, look(status(0, silent(0)), status(1, silent(1)), inactive_agents=(SPARE,)), NOW)
     assert (asked.actions, asked.group.state) == (TERMINATE, Terminating(NOW))
     exited = [status(index, ended(index, signaled_by_us=True), stopped=False) for index in (0, 1)]
-    assert explained(decide_group(asked.group, look(*exited, inactive_agents=(SPARE,)), NOW + 1)) == (
+    assert summarize(decide_group(asked.group, look(*exited, inactive_agents=(SPARE,)), NOW + 1)) == (
         Stopping,
         STOP,
         "StoppingRanks",
@@ -267,7 +277,7 @@ def test_an_error_right_after_a_resize_does_not_fail_the_job(last_trained_size: 
     shrunk = replace(spec(3, min_nodes=1), nodes=tuple(PLACES[:2]))
     before = trained(Training(NOW - 10), (), {"elastic": True, "last_trained_size": last_trained_size}, given=shrunk)
     after = decide_group(before, look(status(0, rank(0)), status(1, RAISED)), NOW).group
-    assert (ends(after), after.history.incidents[-1].cause) == (outcome, cause)
+    assert (outcome_of(after), after.history.incidents[-1].cause) == (outcome, cause)
 
 
 @pytest.mark.parametrize(("save", "state"), [(True, Restoring), (False, Ended)])
@@ -303,7 +313,7 @@ def test_an_old_spare_may_restart_its_launcher() -> None:
     warm = decide_group(trained(Training(NOW - 10), given=spec(spare_nodes=1)), look(*training, inactive_agents=(SPARE,)), NOW).group
     cold = look(*training, inactive_agents=(AgentObservation(2, status(2, ready=False)),))
     restarted = decide_group(warm, cold, NOW + 3600)
-    assert (said(restarted), said(decide_group(restarted.group, cold, NOW + 4201))) == ([], ["NodesChanged"])
+    assert (event_reasons(restarted), event_reasons(decide_group(restarted.group, cold, NOW + 4201))) == ([], ["NodesChanged"])
 
 
 @pytest.mark.parametrize(("texts", "trains_on"), [([], False), ([""], True), ([COPIES_BLOCK], False)])
@@ -317,7 +327,7 @@ def test_a_job_grows_only_if_it_can_take_a_snapshot(texts: list[str], trains_on:
 @pytest.mark.parametrize(("membership", "outcome", "cause"), [(SICK, None, "sick_node"), (DRAIN, Outcome.FAILED, "exception")])
 def test_an_error_on_a_sick_node_does_not_fail_the_job(membership: dict[str, Any], outcome: Outcome | None, cause: str) -> None:
     after = decide_group(trained(Training(NOW - 10), (), membership), look(status(0, rank(0)), status(1, RAISED)), NOW).group
-    assert (ends(after), after.history.incidents[-1].cause) == (outcome, cause)
+    assert (outcome_of(after), after.history.incidents[-1].cause) == (outcome, cause)
 
 
 @pytest.mark.parametrize(
@@ -329,7 +339,9 @@ def test_an_error_on_a_sick_node_does_not_fail_the_job(membership: dict[str, Any
         pytest.param((2,), {}, ("StateNotSaved",), False, 0, id="incomplete snapshots"),
     ],
 )
-def test_an_unwanted_node(spares: tuple[int, ...], changes: dict[str, Any], doubts: tuple[str, ...], moves: bool, wanted: int) -> None:
+def test_a_suspect_node_is_left_only_if_no_work_is_lost(
+    spares: tuple[int, ...], changes: dict[str, Any], doubts: tuple[str, ...], moves: bool, wanted: int
+) -> None:
     before = trained(Training(NOW - 10), spares, {"elastic": True}, doubts=doubts, given=spec(min_nodes=1, shrink_s=0))
     seen = look(
         *(status(n, rank(n, **changes)) for n in range(2)), inactive_agents=(SPARE,) * len(spares), assignment=Assignment(unwanted=0)
@@ -359,4 +371,4 @@ def test_a_lost_node_takes_files_with_it_only_with_an_object_store(url: str, war
     )
     seen = look(status(0, stopped=True, fenced_generation=GENERATION), GONE, inactive_agents=(SPARE,))
     decision = decide_group(replace(before, ranks=(rank(0), rank(1))), seen, NOW)
-    assert (decision.reason, "WorkSkipped" in said(decision)) == ("LineupChanged", warns)
+    assert (decision.reason, "WorkSkipped" in event_reasons(decision)) == ("LineupChanged", warns)

@@ -19,9 +19,9 @@ from tests.workers.make import (
     TRAINS,
     change_group,
     ended,
-    ends,
     error,
     look,
+    outcome_of,
     rank,
     silent,
     spec,
@@ -93,7 +93,7 @@ def test_no_job_is_killed_unasked() -> None:
 @pytest.mark.parametrize("verification", [Verification.EXACT, Verification.CLOSE, Verification.UNVERIFIED])
 def test_the_job_trains_on_with_the_verdict_of_its_resume(verification: Verification) -> None:
     decision = decide(replace(RESUMED, resumes=(ResumeResult(GENERATION, verification),)), saved())
-    assert (verdict_of(decision), ends(decision.group)) == (verification, None)
+    assert (verdict_of(decision), outcome_of(decision.group)) == (verification, None)
 
 
 def test_the_verdict_is_reported_once() -> None:

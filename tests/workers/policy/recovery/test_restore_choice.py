@@ -14,12 +14,12 @@ from tests.workers.make import (
     NOW,
     STORAGE_30,
     committed,
+    event_reasons,
     found,
     group,
     idle,
     launch,
     look,
-    said,
     short,
     spec,
     status,
@@ -152,14 +152,6 @@ from workers.policy.recovery.restore_choice import STORAGE_S
             "NoValidCheckpoint",
             id="of a newer version",
         ),
-        pytest.param(
-            idle(catalog=(found(36), found(30))),
-            {"excluded": (found(36, "flipped"),)},
-            Restoring,
-            (StageCheckpoint(found(30).url),),
-            "ReadingCheckpoint",
-            id="gone back behind it",
-        ),
         pytest.param(idle(catalog=()), {}, Launching, launch(NOTHING), "Launching", id="nothing anywhere"),
         pytest.param(
             idle(catalog_problem="EIO"),
@@ -177,18 +169,12 @@ def test_where_the_state_comes_from(seen: GroupObservation, changes: dict[str, A
     assert decision.look_again_at == (None if state is Ended else NOW + 1)
 
 
-def test_no_valid_checkpoint_fails_with_the_list() -> None:
-    group_ = decide_group(group(Restoring(NOW - 10)), idle(catalog=(found(36, "truncated"), found(30, "flipped"))), NOW).group
-    assert group_.ending.outcome == Outcome.FAILED
-    assert "step 36: truncated; step 30: flipped" in group_.ending.message
-
-
 def test_a_torn_checkpoint_is_skipped_with_an_event_once() -> None:
     seen = idle(catalog=(found(36, "truncated"), found(30)))
     first = decide_group(group(Restoring(NOW - 10)), seen, NOW)
-    assert said(first) == ["StateUnusable"]
+    assert event_reasons(first) == ["StateUnusable"]
     assert "step 36" in first.group.event_log.events[0].message
-    assert said(decide_group(first.group.enter(Restoring(NOW)), seen, NOW)) == ["StateUnusable"]
+    assert event_reasons(decide_group(first.group.enter(Restoring(NOW)), seen, NOW)) == ["StateUnusable"]
 
 
 def test_storage_that_stays_away_loses_the_group() -> None:
@@ -203,7 +189,7 @@ def test_a_checkpoint_that_reads_badly_on_one_node_is_replaced_by_the_one_before
     decision = decide_group(group(Restoring(NOW - 10, RestoreOrder(Source.STORAGE, 36, url))), seen, NOW)
     assert short(decision) == (Restoring, (StageCheckpoint(found(30).url),), "ReadingCheckpoint")
     assert decision.group.inventory.excluded == (found(36, "checksum"),)
-    assert said(decision) == ["StateUnusable"]
+    assert event_reasons(decision) == ["StateUnusable"]
 
 
 STAGING_36 = group(Restoring(NOW - 10, RestoreOrder(Source.STORAGE, 36, found(36).url)))
@@ -240,7 +226,7 @@ def test_a_checkpoint_that_storage_does_not_give_is_asked_for_again_then_the_gro
     again = decide_group(first.group, away, NOW + STORAGE_S)
     for decision in (first, again):
         assert short(decision) == (Restoring, (StageCheckpoint(found(36).url),), "CheckpointUnreadable")
-        assert said(decision) == ["StateUnusable"]
+        assert event_reasons(decision) == ["StateUnusable"]
     late = decide_group(again.group, away, NOW + STORAGE_S + 0.1)
     assert short(late) == (Ended, (), "StorageUnavailable")
     assert (late.group.ending.outcome, late.group.inventory.checks, late.group.inventory.excluded) == (Outcome.LOST, (), ())

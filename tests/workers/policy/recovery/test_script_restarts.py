@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from keepstep.protocol.protection import NEVER_RESTORES
-from tests.workers.make import NOW, ends, error, group, idle, look, recovery, silent, spec, status
+from tests.workers.make import NOW, error, group, idle, look, outcome_of, recovery, silent, spec, status
 from workers.contract.agent_messages import ScriptCheckpointStatus
 from workers.contract.group_spec import ResumePolicy
 from workers.contract.messages import Failure, FailureClass, Incident, Outcome, RankReport, RankState
@@ -67,7 +67,7 @@ def test_a_failure_ends_a_job_that_forbids_restarts(report: RankReport, reason: 
 @pytest.mark.parametrize(("generation", "outcome"), [(-1, None), (0, Outcome.FAILED)])
 def test_a_job_that_forbids_restarts_starts_only_once(generation: int, outcome: Outcome | None) -> None:
     before = unadapted(Gathering(NOW - 10), enabled=False).with_generation(number=generation)
-    assert ends(decide_group(before, look(idle().agents[0]), NOW).group) is outcome
+    assert outcome_of(decide_group(before, look(idle().agents[0]), NOW).group) is outcome
 
 
 def test_an_error_before_the_first_step_rejects_the_checkpoint() -> None:
@@ -86,4 +86,4 @@ def test_other_failures_reject_no_checkpoint(report: RankReport) -> None:
 def test_a_second_such_error_ends_the_job_only_if_it_follows_at_once(incidents: tuple[Incident, ...], outcome: Outcome | None) -> None:
     first = Failure(NOW - 60, FailureClass.UNKNOWN, "exception", "own_checkpoint abc", None)
     before = unadapted(failures=(first,)).with_history(incidents=incidents)
-    assert ends(after(before, RAISED, checkpoint="def")) is outcome
+    assert outcome_of(after(before, RAISED, checkpoint="def")) is outcome

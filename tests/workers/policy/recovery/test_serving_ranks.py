@@ -16,10 +16,10 @@ from tests.workers.make import (
     GENERATION,
     NOW,
     ended,
-    ends,
     error,
     group,
     look,
+    outcome_of,
     rank,
     silent,
     spec,
@@ -74,31 +74,60 @@ WAITS = rank(0, step_at=NOW - 10)
 @pytest.mark.parametrize(
     ("before", "ranks", "state", "expected", "outcome"),
     [
-        (TRAINS, [], Training, [], None),
-        (TRAINS, [killed(1)], Stopping, [("signal", 1, ALL)], None),
-        (TRAINS, [killed(3)], Stopping, [("signal", 3, ALL)], None),
-        (TRAINS, [killed(1), killed(3)], Stopping, [("signal", 1, ALL)], None),
-        (TRAINS, [ended(0, 1, NOW - 1, error=PS_GONE), killed(3)], Stopping, [("signal", 3, ALL)], None),
-        (TRAINS, [ended(0, 1, error=BAD_LABEL)], Stopping, [("exception", 0, "stop")], Outcome.FAILED),
-        (TRAINS, [ended(0, 1, error=NO_FILE)], Stopping, [("exception", 0, "stop")], Outcome.FAILED),
-        (TRAINS, [ended(0, -9)], Stopping, [("signal", 0, ALL)], None),
-        (TRAINS, [killed(1, launcher_lost=True)], Stopping, [("launcher_lost", None, ALL)], None),
-        (TRAINS, [serving(1, ended_at=NOW, exit_code=0)], Stopping, [("early_exit", 1, "stop")], Outcome.FAILED),
-        (training(steps=40), [ended(0)], Stopping, [], Outcome.SUCCEEDED),
-        (TRAINS, [ended(0), killed(1)], Stopping, [], Outcome.SUCCEEDED),
-        (replace(TRAINS, end_request=END), [killed(1)], Terminating, [], None),
-        (EXAMINED, [WAITS], Training, [], None),
-        (EXAMINED, [serving(1, os_state="T")], Training, [], None),
-        (EXAMINED, [WAITS, serving(1, os_state="T")], Stopping, [("hang", 1, ALL)], None),
-        (EXAMINED, [WAITS, serving(3, os_state="T")], Stopping, [("hang", 3, ALL)], None),
-        (EXAMINED, [rank(0, step_at=NOW - 601, started_at=NOW - 700)], Stopping, [("hang", 0, ALL)], None),
+        pytest.param(TRAINS, [], Training, [], None, id="all run"),
+        pytest.param(TRAINS, [killed(1)], Stopping, [("signal", 1, ALL)], None, id="a worker is killed"),
+        pytest.param(TRAINS, [killed(3)], Stopping, [("signal", 3, ALL)], None, id="the server is killed"),
+        pytest.param(TRAINS, [killed(1), killed(3)], Stopping, [("signal", 1, ALL)], None, id="both are killed"),
+        pytest.param(
+            TRAINS,
+            [ended(0, 1, NOW - 1, error=PS_GONE), killed(3)],
+            Stopping,
+            [("signal", 3, ALL)],
+            None,
+            id="the chief misses the killed server",
+        ),
+        pytest.param(
+            TRAINS, [ended(0, 1, error=BAD_LABEL)], Stopping, [("exception", 0, "stop")], Outcome.FAILED, id="a bad label on a worker"
+        ),
+        pytest.param(
+            TRAINS, [ended(0, 1, error=NO_FILE)], Stopping, [("exception", 0, "stop")], Outcome.FAILED, id="a missing file on a worker"
+        ),
+        pytest.param(TRAINS, [ended(0, -9)], Stopping, [("signal", 0, ALL)], None, id="the chief is killed"),
+        pytest.param(TRAINS, [killed(1, launcher_lost=True)], Stopping, [("launcher_lost", None, ALL)], None, id="a launcher is lost"),
+        pytest.param(
+            TRAINS,
+            [serving(1, ended_at=NOW, exit_code=0)],
+            Stopping,
+            [("early_exit", 1, "stop")],
+            Outcome.FAILED,
+            id="a worker exits early",
+        ),
+        pytest.param(training(steps=40), [ended(0)], Stopping, [], Outcome.SUCCEEDED, id="the chief finishes"),
+        pytest.param(TRAINS, [ended(0), killed(1)], Stopping, [], Outcome.SUCCEEDED, id="a worker dies after the end"),
+        pytest.param(replace(TRAINS, end_request=END), [killed(1)], Terminating, [], None, id="a worker dies during a cancel"),
+        pytest.param(EXAMINED, [WAITS], Training, [], None, id="the chief waits"),
+        pytest.param(EXAMINED, [serving(1, os_state="T")], Training, [], None, id="a worker is stopped"),
+        pytest.param(
+            EXAMINED, [WAITS, serving(1, os_state="T")], Stopping, [("hang", 1, ALL)], None, id="the chief waits for a stopped worker"
+        ),
+        pytest.param(
+            EXAMINED, [WAITS, serving(3, os_state="T")], Stopping, [("hang", 3, ALL)], None, id="the chief waits for a stopped server"
+        ),
+        pytest.param(
+            EXAMINED,
+            [rank(0, step_at=NOW - 601, started_at=NOW - 700)],
+            Stopping,
+            [("hang", 0, ALL)],
+            None,
+            id="the chief is silent for too long",
+        ),
     ],
 )
 def test_what_a_failure_leads_to(
     before: Group, ranks: list[RankReport], state: type[State], expected: list[Any], outcome: Outcome | None
 ) -> None:
     decision = decide(before, *ranks)
-    assert (type(decision.group.state), incidents(decision), ends(decision.group)) == (state, expected, outcome)
+    assert (type(decision.group.state), incidents(decision), outcome_of(decision.group)) == (state, expected, outcome)
     assert len(decision.group.history.failures) == len(expected)
 
 

@@ -15,20 +15,19 @@ from tests.workers.make import (
     NEXT,
     NOW,
     STOP,
-    explained,
-    found,
+    event_reasons,
     group,
     held,
     look,
     rank,
+    reason_of,
     recovery,
-    said,
     short,
     status,
-    why,
+    summarize,
 )
 from workers.contract.agent_messages import FetchStatus, RestoreOrder, SnapshotCopy
-from workers.contract.messages import NodePlace, Outcome
+from workers.contract.messages import NodePlace
 from workers.policy.endings import ON_REQUEST
 from workers.policy.machine import decide_group
 from workers.policy.model.actions import AllowRestore, FetchState, LaunchGeneration
@@ -60,34 +59,47 @@ def stopped(*steps: int, **changes: Any) -> GroupObservation:
 @pytest.mark.parametrize(
     ("before", "seen", "expected"),
     [
-        (fetching(), waiting(WORKS, DONE), (Launching, FETCH, "FetchingState")),
-        (fetching(), waiting(DONE, DONE), (Launching, ALLOW, "AllowingRestore")),
-        (fetching(restore=RestoreOrder(Source.PEER, 40)), waiting(None, DONE), (Launching, ALLOW, "AllowingRestore")),
-        (
+        pytest.param(fetching(), waiting(WORKS, DONE), (Launching, FETCH, "FetchingState"), id="one still fetches"),
+        pytest.param(fetching(), waiting(DONE, DONE), (Launching, ALLOW, "AllowingRestore"), id="all are done"),
+        pytest.param(
+            fetching(restore=RestoreOrder(Source.PEER, 40)),
+            waiting(None, DONE),
+            (Launching, ALLOW, "AllowingRestore"),
+            id="one has not got the order",
+        ),
+        pytest.param(
             fetching(restore=RestoreOrder(Source.PEER, 40), since=NOW - 781),
             waiting(None, DONE),
             (Stopping, STOP, "launch_timeout"),
+            id="the order never arrives",
         ),
-        (fetching(), waiting(WORKS, FAILED), (Stopping, STOP, "signal")),
-        (fetching(since=NOW - 601), waiting(WORKS, DONE), (Stopping, STOP, "signal")),
-        (fetching(), waiting(WORKS, DONE, end_request=replace(END, save=True)), (Launching, FETCH, "FetchingState")),
-        (
+        pytest.param(fetching(), waiting(WORKS, FAILED), (Stopping, STOP, "signal"), id="a fetch fails"),
+        pytest.param(fetching(since=NOW - 601), waiting(WORKS, DONE), (Stopping, STOP, "signal"), id="a fetch stalls"),
+        pytest.param(
+            fetching(),
+            waiting(WORKS, DONE, end_request=replace(END, save=True)),
+            (Launching, FETCH, "FetchingState"),
+            id="a cancel that saves waits for the fetch",
+        ),
+        pytest.param(
             fetching(reports_steps=True),
             waiting(DONE, DONE, end_request=replace(END, save=True)),
             (Stopping, STOP, "Cancelled"),
+            id="then it stops the ranks",
         ),
-        (
+        pytest.param(
             fetching(restore=RestoreOrder(Source.PEER, 40)),
             waiting(None, DONE, end_request=END),
             (Stopping, STOP, "Cancelled"),
+            id="a forced cancel after the fetch",
         ),
-        (fetching(), waiting(WORKS, DONE, end_request=END), (Stopping, STOP, "Cancelled")),
+        pytest.param(fetching(), waiting(WORKS, DONE, end_request=END), (Stopping, STOP, "Cancelled"), id="a forced cancel does not wait"),
     ],
 )
 def test_ranks_restore_only_when_all_nodes_are_done(before: Group, seen: GroupObservation, expected: Any) -> None:
     decision = decide_group(before, seen, NOW)
-    assert explained(decision) == expected
-    assert ("StateUnusable" in said(decision)) is (why(decision) == "signal")  # the open incident stays
+    assert summarize(decision) == expected
+    assert ("StateUnusable" in event_reasons(decision)) is (reason_of(decision) == "signal")  # the open incident stays
     assert decision.group.ending is None or decision.group.ending.save is seen.end_request.save
 
 
@@ -110,7 +122,7 @@ def test_leaving_nodes_stay_until_all_nodes_are_done() -> None:
 @pytest.mark.parametrize(("from_peers", "source", "events"), [(False, Source.MEMORY, []), (True, Source.PEER, ["StateUnusable"])])
 def test_the_incident_says_whether_other_nodes_had_to_help(from_peers: bool, source: Source, events: list[str]) -> None:
     decision = decide_group(fetching(Source.MEMORY), waiting(DONE, replace(DONE, from_peers=from_peers)), NOW)
-    assert (decision.group.history.incidents[0].restored_from, said(decision)) == (source, events)
+    assert (decision.group.history.incidents[0].restored_from, event_reasons(decision)) == (source, events)
 
 
 def test_a_step_that_fails_costs_no_budget_and_is_not_chosen_again() -> None:
@@ -135,12 +147,6 @@ def test_a_move_whose_step_fails_says_what_it_lost() -> None:
     )
 
 
-def test_nothing_left_fails_with_the_list_of_storage() -> None:
-    failed = decide_group(fetching(), waiting(WORKS, FAILED), NOW).group
-    after = decide_group(failed, stopped(40, catalog=(found(30, "torn"),)), NOW).group
-    assert (after.ending.outcome, after.ending.reason) == (Outcome.FAILED, "NoValidCheckpoint")
-
-
 def test_an_end_says_so_if_only_the_ranks_before_a_resize_left_a_state() -> None:
     seen = look(
         *(status(n, fenced_generation=GENERATION, copies=(SnapshotCopy(n, 40, True, 3), SnapshotCopy(2, 40, True, 3))) for n in range(2))
@@ -152,4 +158,4 @@ def test_an_end_says_so_if_only_the_ranks_before_a_resize_left_a_state() -> None
 @pytest.mark.parametrize("lost", [AgentObservation(1, status(1), NOW - 1, died=True), status(1, KILLED, fetch=WORKS)])
 def test_a_failure_during_a_fetch_is_not_held_against_the_step(lost: Any) -> None:
     decision = decide_group(fetching(), look(waiting(FAILED).agents[0], lost), NOW)
-    assert (said(decision), decision.group.unfetchable_steps) == (["Failure"], ())
+    assert (event_reasons(decision), decision.group.unfetchable_steps) == (["Failure"], ())

@@ -27,11 +27,11 @@ from tests.workers.make import (
     look,
     rank,
     ranks_seen,
+    reason_of,
     recovery,
     short,
     spec,
     status,
-    why,
 )
 from workers.contract.agent_messages import SnapshotCopy, StorageStatus
 from workers.contract.messages import FailureClass, Outcome, RankReport
@@ -111,7 +111,7 @@ STOPPING, WAITING = Stopping(NOW - DAY), Gathering(NOW - DAY, Need.STORAGE, stor
 )
 def test_a_restart_during_an_outage(state: State, facts: dict[str, Any], storage: StorageStatus, reason: str) -> None:
     decision = decide_group(group(state, recovery=recovery(), started_at=NOW - DAY, **facts), stopped(storage), NOW)
-    assert (why(decision), decision.group.history.failures) == (reason, ())
+    assert (reason_of(decision), decision.group.history.failures) == (reason, ())
     assert describe_phase(decision.group)[1].startswith("waiting for storage: ") is (reason == "WaitingForStorage")
 
 

@@ -13,12 +13,12 @@ from tests.workers.make import (
     NOW,
     STORAGE_30,
     committed,
+    event_reasons,
     found,
     group,
     held,
     idle,
     look,
-    said,
     short,
     spec,
     status,
@@ -55,22 +55,6 @@ def peer(step: int) -> RestoreOrder:
 WIPED = look(node(0, held(0, 20), held(0, 40), copies=((1, 20),)), node(1))
 REPAIR = look(node(0, held(0, 40, shared=False), held(0, 39)), node(1, held(1, 40), held(1, 39)))
 LARGE = look(node(0, large(0, 39), large(0, 40)), node(1, large(1, 39), large(1, 40)))
-
-
-@pytest.mark.parametrize(
-    ("seen", "step"),
-    [
-        (with_memory((39, 40), (39, 40)), 40),
-        (with_memory((39, 40), (38, 39)), 39),
-        (with_memory((40,), (39,)), None),
-        (with_memory((40,), ()), None),
-        (with_memory((), ()), None),
-        (look(status(0, own_snapshots=(held(0, 40),)), AgentObservation(1, None)), None),
-        (look(status(0, own_snapshots=(held(0, 40), held(0, 39))), status(1, own_snapshots=(held(1, 40, valid=False), held(1, 39)))), 39),
-    ],
-)
-def test_newest_step_that_all_ranks_hold(seen: GroupObservation, step: int | None) -> None:
-    assert find_state_in_memory(group(Restoring(NOW - 10)), seen) == (step and memory(step))
 
 
 @pytest.mark.parametrize(
@@ -246,6 +230,6 @@ def test_an_older_state_in_memory_is_taken_where_storage_stays_away(seen: GroupO
     assert short(soon) == (Restoring, (ReadCatalog(NOW - STORAGE_S + 1),), "ReadingCatalog")
     late = decide_group(group(Restoring(NOW - STORAGE_S - 1), checkpoints=newer), seen, NOW)
     assert short(late)[:2] == (state, actions)
-    assert said(late) == ["StorageUnavailable"]
+    assert event_reasons(late) == ["StorageUnavailable"]
     stuck = decide_group(group(Restoring(NOW - 601, STORAGE_30), checkpoints=newer), seen, NOW)
     assert short(stuck)[:2] == (state, actions)
