@@ -18,7 +18,7 @@ from workers.policy.model.group import Group
 from workers.policy.model.states import Ended
 
 STEPS = 600
-FLOAT16 = (Path(__file__).parents[1] / "keepstep/programs/train_mixed.py").read_text()
+FLOAT16 = (Path(__file__).parents[2] / "keepstep/programs/train_mixed.py").read_text()
 
 
 @pytest.mark.exhaustive
