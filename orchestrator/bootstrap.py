@@ -169,7 +169,7 @@ def assemble_control_plane(
         store, groups, nodes, secrets, config or SchedulerConfig(), clock, folder_of
     )
     node_service = NodeService(store.nodes, nodes, clock, wake)
-    drills = DrillService(service, references, node_service, store, clock, groups, wake)
+    drills = DrillService(service, references, node_service, clock, groups, wake)
     projects = ProjectService(store, wake, layout, unix_users, FernetVault(keys))
     reconciler = Reconciler(
         store,
@@ -204,7 +204,7 @@ def assemble_control_plane(
         clock=clock,
         costs=costs,
         health=ServerHealth(store, reconciler, clock, cluster_problem),
-        use_ticket=store.use_ticket,
+        use_ticket=store.accounts.use_ticket,
         audit=store.audit.page,
         ownership=OwnershipService(store.projects),
         users=UserService(store.accounts, clock),

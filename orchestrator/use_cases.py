@@ -17,7 +17,7 @@ from orchestrator.clock import WallClock
 from orchestrator.costs.service.costs import CostService
 from orchestrator.health import ServerHealth
 from orchestrator.jobs.model.entities import Job
-from orchestrator.jobs.rules.lifecycle.group_spec import StorageLayout, storage_url
+from orchestrator.jobs.rules.lifecycle.group_spec import StorageLayout
 from orchestrator.jobs.service.checkpoints import CheckpointService
 from orchestrator.jobs.service.deletion import DeletionService
 from orchestrator.jobs.service.drills import DrillService
@@ -40,7 +40,7 @@ from orchestrator.storage.metric_history import MetricHistory
 class UseCases(ScopedService):
     """The server's services, all acting for the same ``principal``.
 
-    ``use_ticket``: see ``SqlStore``. ``audit``: see ``SqlAudit.page``.
+    ``use_ticket``: see ``SqlAccounts``. ``audit``: see ``SqlAudit.page``.
     """
 
     jobs: JobService
@@ -73,7 +73,7 @@ class UseCases(ScopedService):
 
     def folder_of(self, job: Job) -> str:
         """Return the URL of the job's folder."""
-        return storage_url(job.id, job.spec, self.layout)
+        return self.layout.folder_of(job)
 
     def metrics_of(self, job: Job) -> MetricHistory:
         return MetricHistory(self.folder_of(job))

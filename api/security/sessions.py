@@ -86,19 +86,19 @@ class SessionManager(TicketSigner):
         """
         session = self.read(request)
         # Signing out marks the session's ticket as used.
-        if session is None or await run_in_threadpool(self._store.is_ticket_used, session):
+        if session is None or await run_in_threadpool(self._store.accounts.is_ticket_used, session):
             return None
         return session
 
     async def use_link(self, link_id: str) -> bool:
         """Use up a login link. Return False if it was used before. Raises Unavailable."""
-        return await run_in_threadpool(self._store.use_ticket, link_id, self._clock.now())
+        return await run_in_threadpool(self._store.accounts.use_ticket, link_id, self._clock.now())
 
     async def revoke(self, request: Request) -> None:
         """End the request's session, for every copy of its cookie. Raises Unavailable."""
         session = self.read(request)
         if session:
-            await run_in_threadpool(self._store.use_ticket, session, self._clock.now())
+            await run_in_threadpool(self._store.accounts.use_ticket, session, self._clock.now())
 
 
 def ticket_token_id(ticket_id: str) -> str:

@@ -93,7 +93,7 @@ def insert_references(
 
 
 def insert_events(connection: Connection, job: Job, events: Sequence[JobEvent]) -> None:
-    """Add the events that are not stored yet, and drop the oldest ones about checkpoints.
+    """Add the events that are not stored yet.
 
     A job's workers may report an event twice, so its source and its sequence number identify it.
     The caller must have updated the job's row. That row lock gives the events their ids in commit

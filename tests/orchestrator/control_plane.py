@@ -77,7 +77,7 @@ class Place:
         self.planner = JobPlanner(self.validator, observer, store, self.clock)
         self.deletion = DeletionService(self.service, references, store, self.clock, stored, folder_of)
         self.node_service = NodeService(store.nodes, self.cluster, self.clock, self.wake)
-        self.drills = DrillService(self.service, references, self.node_service, store, self.clock, self.cluster, self.wake)
+        self.drills = DrillService(self.service, references, self.node_service, self.clock, self.cluster, self.wake)
         self.lease = take_lease(store._engine, "cluster")
         self.restart()
 

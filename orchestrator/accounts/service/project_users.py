@@ -18,7 +18,7 @@ from orchestrator.accounts.rules.isolation import forbids_root, shared_projects
 from orchestrator.errors import Unavailable
 from orchestrator.jobs.model.entities import Job
 from orchestrator.jobs.model.states import JobState
-from orchestrator.jobs.rules.lifecycle.group_spec import StorageLayout, storage_url
+from orchestrator.jobs.rules.lifecycle.group_spec import StorageLayout
 from orchestrator.jobs.store.sql_store import SqlStore
 from orchestrator.storage.access import allow_traversal, inspect_isolation, share_by_name
 from workers.contract.group_spec import GroupSpec, UnixUser
@@ -143,8 +143,8 @@ class ProjectUsers:
     def _has_other_authors(self, job: Job, users: list[UserRecord]) -> bool:
         """Return whether the job's code may come from someone who is not an admin.
 
-        That is the case if such a user may run jobs in the project, or has submitted this job, its
-        set, or a job that it retries.
+        That is the case if such a user may run jobs in the project, or has submitted this job
+        or a job that it retries.
         """
         if shared_projects([Project(job.project)], users):
             return True
@@ -194,7 +194,7 @@ class ProjectUsers:
         return tuple(folders)
 
     def _is_in_local_server_storage(self, job: Job) -> bool:
-        url = storage_url(job.id, job.spec, self._layout)
+        url = self._layout.folder_of(job)
         return url == f"{self._layout.jobs}/{job.id}" and local_path(url) is not None
 
     def _find_job(self, job_id: str | None) -> Job | None:

@@ -11,7 +11,6 @@ from dataclasses import replace
 
 from orchestrator.accounts.model.permissions import (
     FIRST_ADMIN,
-    Permission,
     TokenRecord,
     UserRecord,
     UserRole,
@@ -26,7 +25,7 @@ from orchestrator.nodes.model.records import DAY, KEEPSTEP
 SECRET = re.compile(r"ks_[A-Za-z0-9_-]{43}")  # the prefix lets scanners find a leaked token
 LAST_USE_PRECISION_S = 60.0  # of a token's last use, so that most requests need no write
 KEEP_EXPIRED_S = 30 * DAY  # expired tokens stay listed for this long
-MAX_TOKENS_PER_USER = 100  # of one user
+MAX_TOKENS_PER_USER = 100
 
 
 class UserService(ScopedService):
@@ -149,7 +148,7 @@ class UserService(ScopedService):
 
     def tokens(self) -> list[TokenRecord]:
         """Return the principal's tokens, or those of all users for an admin."""
-        return self._store.tokens(None if self._is_admin else self.principal.user)
+        return self._store.tokens(None if self.principal.is_admin else self.principal.user)
 
     def add_token(self, user: str | None, name: str, days: float) -> tuple[TokenRecord, str]:
         """Return a new token and its secret.
@@ -160,7 +159,7 @@ class UserService(ScopedService):
         user = user or self.principal.user
         now = self._clock.now()
         asking_token = self.principal.token
-        if user != self.principal.user and not self._is_admin:
+        if user != self.principal.user and not self.principal.is_admin:
             raise ForbiddenError("only an admin may create a token for another user")
         existing_tokens = self._store.tokens(self._require_user(user).name)
         valid_tokens = [token for token in existing_tokens if token.expires_at > now]
@@ -171,7 +170,7 @@ class UserService(ScopedService):
                 "revoke one first",
             )
         expires_at = now + days * DAY
-        if not self._is_admin and asking_token is not None:
+        if not self.principal.is_admin and asking_token is not None:
             expires_at = min(expires_at, asking_token.expires_at)
         token, secret = self._new_token(user, name, expires_at)
         self.principal.audit(target=token.id, detail=f"token {name!r} of user {user}")
@@ -186,7 +185,7 @@ class UserService(ScopedService):
         found = self._store.find_token("id", token_id)
         token, _ = found or (None, None)
         # Another user's token looks like an unknown one, except to an admin.
-        if token is None or not (self._is_admin or token.user == self.principal.user):
+        if token is None or not (self.principal.is_admin or token.user == self.principal.user):
             raise NotFoundError(
                 "token_not_found",
                 f"there is no token with the id {token_id!r}; "
@@ -194,10 +193,6 @@ class UserService(ScopedService):
             )
         self._store.remove_token(token_id)
         self.principal.audit(detail=f"token {token.name!r} of user {token.user}")
-
-    @property
-    def _is_admin(self) -> bool:
-        return self.principal.may(Permission.ADMINISTER)
 
     def _new_token(self, user: str, name: str, expires_at: float) -> tuple[TokenRecord, str]:
         """Return a token that is not stored yet, and its secret."""

@@ -19,8 +19,10 @@ from orchestrator.database.engine import read_transaction, write_transaction
 from orchestrator.database.results import name_columns
 from orchestrator.database.rows import decode_columns, encode_row, escape_for_text_column
 from orchestrator.database.statements import insert_new
-from orchestrator.database.tables import OWNERS, PROJECTS, TARGETS, TOKENS, USERS
+from orchestrator.database.tables import OWNERS, PROJECTS, TARGETS, TOKENS, USED_TICKETS, USERS
 
+# A day longer than a session is valid, because the clocks of servers differ.
+KEEP_TICKETS_S = 8 * 24 * 3600
 _TOKEN_COLUMNS = [TOKENS.c[field.name] for field in dataclasses.fields(TokenRecord)]
 _TOKEN_WITH_USER = select(*_TOKEN_COLUMNS, USERS).join(USERS, USERS.c.name == TOKENS.c.user)
 _FIND_TOKEN_BY = {
@@ -29,7 +31,7 @@ _FIND_TOKEN_BY = {
 
 
 class SqlAccounts:
-    """Stores users and their tokens. Every method is one transaction.
+    """Stores users, their tokens, and used tickets. Every method is one transaction.
 
     Thread-safe. Raises Unavailable.
     """
@@ -122,6 +124,18 @@ class SqlAccounts:
             connection.execute(
                 update(TOKENS).where(TOKENS.c.id == token_id).values(last_used_at=now)
             )
+
+    def use_ticket(self, ticket_id: str, now: float) -> bool:
+        """Mark a login link, a form or a session as used up. Return False if it already was."""
+        is_old = USED_TICKETS.c.used_at < now - KEEP_TICKETS_S
+        with write_transaction(self._engine) as connection:
+            connection.execute(delete(USED_TICKETS).where(is_old))
+            return insert_new(connection, USED_TICKETS, [{"id": ticket_id, "used_at": now}], ["id"])
+
+    def is_ticket_used(self, ticket_id: str) -> bool:
+        query = select(USED_TICKETS.c.id).where(USED_TICKETS.c.id == ticket_id)
+        with read_transaction(self._engine) as connection:
+            return connection.scalar(query) is not None
 
 
 def _decode_user(columns: Sequence[Any]) -> UserRecord:

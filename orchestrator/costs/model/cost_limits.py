@@ -14,7 +14,7 @@ WARN_AT = 0.8  # of the limit
 
 @dataclass(frozen=True)
 class CostLimit:
-    """The spending limit of a job, set or project.
+    """The spending limit of a job or project.
 
     ``amount``: in the server's currency. ``month``: the start of the month that the flags are
     about; None for a job's limit.

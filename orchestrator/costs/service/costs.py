@@ -45,7 +45,7 @@ from orchestrator.jobs.spec.errors import FieldError, InvalidSpecError
 from orchestrator.jobs.store.sql_store import SqlStore
 
 SLOW_SUM_S = 0.1  # a sum over all jobs that takes longer is reused
-REUSE_S = 300.0
+OVERALL_REUSE_S = 300.0
 # The kind of waste that each bottleneck causes.
 WASTE_BY_BOTTLENECK = {
     BottleneckKind.DATA: "data_wait",
@@ -224,13 +224,13 @@ class CostService(ScopedService):
         }
 
     def overall(self) -> LedgerTotals:
-        """Return the sum over all jobs ever. With a long history, it may be ``REUSE_S`` old."""
+        """Return the sum over all jobs. With a long history, it may be ``OVERALL_REUSE_S`` old."""
         began = self._clock.now()
         valid_until, totals = self._overall_cache.get(self.principal, (0.0, LedgerTotals()))
         if began >= valid_until:
             totals = self.sum(LedgerQuery())
             was_slow = self._clock.now() - began > SLOW_SUM_S
-            valid_until = began + REUSE_S if was_slow else 0.0
+            valid_until = began + OVERALL_REUSE_S if was_slow else 0.0
             self._overall_cache[self.principal] = (valid_until, totals)
         return totals
 

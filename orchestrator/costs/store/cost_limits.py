@@ -33,10 +33,10 @@ class SqlCostLimits:
     def save(
         self,
         owner: OwnerT,
-        limit: CostLimit | None,
+        limit: CostLimit,
         events: Sequence[JobEvent],
-        notifications: Sequence[Notification] = (),
-        fence: int | None = None,
+        notifications: Sequence[Notification],
+        fence: int,
     ) -> OwnerT | None:
         """Save the cost limit of a job or project, with its events and notifications.
 
@@ -61,8 +61,7 @@ class SqlCostLimits:
         new_json = encode_row(table, changed, ["cost_limit"])["cost_limit"]
         stored_limit = select(table.c.cost_limit).where(is_owner).with_for_update()
         with write_transaction(self._engine) as connection:
-            if fence is not None:
-                guard_lease(connection, fence)
+            guard_lease(connection, fence)
             # A project has no version, so compare the limit itself.
             old_json = connection.scalar(stored_limit)
             if old_json is None or _LIMIT.validate_json(old_json) != owner.cost_limit:

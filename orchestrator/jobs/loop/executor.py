@@ -24,11 +24,11 @@ from orchestrator.jobs.model.actions import (
     ReconcilerAction,
     RemoveGroup,
 )
+from orchestrator.jobs.service.group_stopwatch import AttemptKey
 from orchestrator.jobs.service.secrets import JobSecrets
 from workers.contract.group_spec import GroupSpec
 
 _log = logging.getLogger(__name__)
-AttemptKey = tuple[str, int]
 UserAssigner = Callable[[GroupSpec], GroupSpec]  # adds the Unix user of the job's project
 TaskSubmitter = Callable[[Callable[[], bool]], "Future[bool]"]
 

@@ -5,9 +5,8 @@
 - One bad job or slow call does not hold up the others.
 - A pass may crash anywhere. The next one continues from the saved and observed state.
 
-``observe`` is all that a pass has observed. A "group" is
-the Ray actors of one attempt. The "fence" is the number of this server's lease, by which the
-database and the coordinators refuse a stale server.
+A "group" is the Ray actors of one attempt. The "fence" is the number of this server's lease, by
+which the database and the coordinators refuse a stale server.
 """
 
 from __future__ import annotations
@@ -65,7 +64,6 @@ class ReconcilerStats:
     seconds: float
     refused: int
     errors: int
-    last_pass_at: float | None
     jobs: JobCounters
 
 
@@ -146,7 +144,6 @@ class Reconciler:
             self._pass_seconds,
             self._refused_passes,
             self.errors,
-            self.last_pass_at,
             self._counters,
         )
 

@@ -63,7 +63,7 @@ class JobUpdate:
     job: Job
     attempt: Attempt | None
     events: tuple[JobEvent, ...] = ()
-    incidents: tuple[Incident, ...] = ()  # upserted by (job, attempt, generation)
+    incidents: tuple[Incident, ...] = ()  # upserted by their key
     checkpoints: tuple[CheckpointRecord, ...] = ()  # upserted by url
     pruned: tuple[str, ...] = ()  # urls of checkpoints to delete from the database
     checks: tuple[CheckpointCheck, ...] = ()  # results of reading checkpoints back, oldest first
@@ -73,7 +73,7 @@ class JobUpdate:
     # The job has failed without saving its last steps, so the ledger books their time as lost.
     lost_steps: int = 0
     same_ranks: bool = False  # the attempt's row has these ranks already, which can take megabytes
-    same_attempt: bool = True
+    same_attempt: bool = True  # the decision has left the attempt as it was
 
     @property
     def explanation_only(self) -> bool:

@@ -12,7 +12,7 @@ from keepstep.common.formatting.units import format_quantity
 from orchestrator.accounts.model.permissions import ALL_PROJECTS, Permission
 from orchestrator.accounts.model.projects import ANY_TYPE, DEFAULT_PROJECT, Project
 from orchestrator.accounts.principal import Principal
-from orchestrator.jobs.rules.lifecycle.group_spec import StorageLayout, storage_url
+from orchestrator.jobs.rules.lifecycle.group_spec import StorageLayout
 from orchestrator.jobs.spec.errors import FieldError, InvalidSpecError
 from orchestrator.jobs.spec.job_spec import JOB_ID, JobSpec
 from orchestrator.jobs.store.queries import JobQueries
@@ -39,7 +39,7 @@ def admit_job(
     project = _choose_project(spec.project, projects, queries.principal)
     problems = list(_find_quota_problems(spec, project))
     # Admins may name any place. Others must not reach the files of the server or of other projects.
-    if not queries.principal.may(Permission.ADMINISTER):
+    if not queries.principal.is_admin:
         foreign_paths = [
             path for other in projects.values() if other is not project for path in other.paths
         ]
@@ -183,7 +183,7 @@ def _explain_forbidden_place(
     if job_ids:
         job = queries.job(job_ids[0]) if len(job_ids) == 1 else None
         if job and job.project == project.name:
-            job_folder = storage_url(job.id, job.spec, layout)
+            job_folder = layout.folder_of(job)
             if _is_within(place, _canonicalize_url(job_folder)):
                 return None
         return (

@@ -11,7 +11,7 @@ from orchestrator.errors import Unavailable
 from orchestrator.jobs.model.entities import Attempt, Job, JobEvent
 from orchestrator.jobs.model.stops import AWAITING_RESUME, Stop, StopCause
 from orchestrator.jobs.rules.lifecycle.backup_recovery import catch_up_job
-from orchestrator.jobs.rules.lifecycle.group_spec import build_storage_layout, storage_url
+from orchestrator.jobs.rules.lifecycle.group_spec import build_storage_layout
 from orchestrator.jobs.rules.lifecycle.stopping import begin_takedown
 from orchestrator.jobs.service.checkpoint_inventory import InventoryUpdater
 from orchestrator.jobs.store.sql_store import SqlStore
@@ -50,14 +50,12 @@ def update_from_storage(store: SqlStore, storage: str, fence: int) -> BackupReco
     """
     layout = build_storage_layout(storage)
     result = BackupReconciliation()
-    inventory = InventoryUpdater(
-        store, StoredCheckpoints(), lambda job: storage_url(job.id, job.spec, layout)
-    )
+    inventory = InventoryUpdater(store, StoredCheckpoints(), layout.folder_of)
     unknown_ids = set(open_folder(layout.jobs).folders())
     _, attempts = store.open_jobs()
     for job in _list_all_jobs(store):
         unknown_ids.discard(job.id)
-        url = storage_url(job.id, job.spec, layout)
+        url = layout.folder_of(job)
         # A job that has never started has no folder to lose.
         is_missing = job.started_at is not None and not open_folder(url).exists()
         if not job.state.final:

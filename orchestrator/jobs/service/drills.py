@@ -18,7 +18,6 @@ from orchestrator.jobs.rules.lifecycle.report_validation import validate_respons
 from orchestrator.jobs.service.references import DataReferences
 from orchestrator.jobs.service.service import JobService
 from orchestrator.jobs.service.start_from import CHECKPOINTS_SEARCHED
-from orchestrator.jobs.store.sql_store import SqlStore
 from orchestrator.nodes.service.nodes import NodeService
 from workers.checkpoint.damage import NEWEST_IS_PINNED
 from workers.contract.health import GPU_DRILL
@@ -32,7 +31,6 @@ class DrillService(ScopedService):
         jobs: JobService,
         references: DataReferences,
         nodes: NodeService,
-        store: SqlStore,
         clock: WallClock,
         groups: GroupBackend,
         wake: threading.Event,
@@ -40,7 +38,6 @@ class DrillService(ScopedService):
         self._jobs = jobs
         self._references = references
         self._nodes = nodes
-        self._store = store
         self._clock = clock
         self._groups = groups
         self._wake = wake

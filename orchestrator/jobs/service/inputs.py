@@ -10,7 +10,7 @@ from orchestrator.accounts.service.ownership import OwnershipService
 from orchestrator.errors import NotFoundError, Unavailable
 from orchestrator.jobs.model.entities import Job
 from orchestrator.jobs.model.references import explain_unknown_job
-from orchestrator.jobs.rules.lifecycle.group_spec import StorageLayout, storage_url
+from orchestrator.jobs.rules.lifecycle.group_spec import StorageLayout
 from orchestrator.jobs.spec.errors import FieldError, InvalidSpecError
 from orchestrator.jobs.spec.inputs import JobOutput
 from orchestrator.jobs.spec.job_spec import JobSpec
@@ -70,7 +70,7 @@ class InputChecks:
             raise _UnusableInputError(explain_unknown_job(wanted.job, spec.project))
         if not job.state.final:  # another attempt could store its outputs again
             return _require_awaited(wanted, job, spec)
-        folder = storage_url(job.id, job.spec, self._layout)
+        folder = self._layout.folder_of(job)
         try:
             names = self._calls.wait(_list_outputs, folder, limit_s=STORAGE_TIMEOUT_S)
         except Exception as error:  # storage drivers raise anything

@@ -116,7 +116,7 @@ class DataReferences(ScopedService):
     def begin_job_deletion(self, job_id: str, now: float) -> None:
         """Mark a job as being deleted.
 
-        Also raises RefusedError ``checkpoint_pinned``, ``member_in_use``.
+        Also raises RefusedError ``checkpoint_pinned``.
         """
         self._refuse_if_needed(f"delete job {job_id}", self._store.begin_delete(job_id, now))
 

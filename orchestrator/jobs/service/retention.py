@@ -20,13 +20,13 @@ from orchestrator.clock import WallClock
 from orchestrator.errors import NotFoundError, RefusedError, Unavailable, UnreadableRecordError
 from orchestrator.jobs.service.deletion import DeletionService
 from orchestrator.jobs.store.sql_store import SqlStore
+from orchestrator.nodes.model.records import DAY
 from orchestrator.storage.bundles import BundleStore
 from workers.system.background import background_loop
 
 _log = logging.getLogger(__name__)
 INTERVAL_S = 600.0
 UNUSED_S = 24 * 3600.0
-DAY = 24 * 3600.0
 
 
 class RetentionLoop:

@@ -127,7 +127,7 @@ class JobService(ScopedService):
             shortened = replace(job, stop=replace(job.stop, grace_s=grace_s))
             return shortened, f"{who} shortened the grace period to {grace_s:g} s"
 
-        return self._save_intent(ref, JobVerb.CANCEL, EventReason.REQUESTED, mark_cancelled)
+        return self._save_intent(ref, JobVerb.CANCEL, mark_cancelled)
 
     def cancel_labeled(
         self, labels: dict[str, str], project: str, grace_s: float | None, force: bool
@@ -180,7 +180,7 @@ class JobService(ScopedService):
             job = job.with_stop(Stop(StopCause.SUSPEND))
             return job, f"{self.principal.who} suspended the job"
 
-        return self._save_intent(ref, JobVerb.SUSPEND, EventReason.REQUESTED, mark_suspended)
+        return self._save_intent(ref, JobVerb.SUSPEND, mark_suspended)
 
     def resume(self, ref: str) -> Job:
         """Put a job back into the queue that is suspended, or pauses after a lost attempt.
@@ -195,13 +195,12 @@ class JobService(ScopedService):
                 self._refuse_at_cost_limit(job)
             if job.stop_cause in AWAITING_RESUME:
                 job = replace(job, stop=None)
-            # A job that keeps losing attempts pauses until ``retry_at`` in its scheduling state,
-            # ``scheduling``. End that pause too.
+            # A job that keeps losing attempts pauses until ``retry_at``. End that pause too.
             job = replace(job, scheduling=replace(job.scheduling, retry_at=None))
             job = replace(job, suspended_by=None)
             return job, f"{self.principal.who} resumed the job"
 
-        return self._save_intent(ref, JobVerb.RESUME, EventReason.REQUESTED, mark_resumed)
+        return self._save_intent(ref, JobVerb.RESUME, mark_resumed)
 
     def respect_suspension(self, job: Job, verb: JobVerb) -> None:
         """Raise ForbiddenError if an operator suspended the job, and the principal is not one."""
@@ -252,9 +251,7 @@ class JobService(ScopedService):
             return replace(job, spec=spec, scheduling=scheduling), text
 
         try:
-            return self._save_intent(
-                target.id, JobVerb.SUSPEND, EventReason.REQUESTED, apply_changes, new_secrets
-            )
+            return self._save_intent(target.id, JobVerb.SUSPEND, apply_changes, new_secrets)
         except Locked as error:
             raise RefusedError(
                 "secrets_locked",
@@ -292,7 +289,6 @@ class JobService(ScopedService):
         self,
         ref: str,
         verb: JobVerb,
-        reason: EventReason,
         intent: JobIntent,
         secrets: Mapping[str, str] | None = None,
     ) -> Job:
@@ -308,7 +304,11 @@ class JobService(ScopedService):
             if changed == job:
                 return job
             event = JobEvent(
-                job.id, self._clock.now(), str(reason), text, attempt=job.attempt or None
+                job.id,
+                self._clock.now(),
+                str(EventReason.REQUESTED),
+                text,
+                attempt=job.attempt or None,
             )
             warnings = [
                 replace(event, reason=str(EventReason.MISCONFIGURED), message=warning)

@@ -14,7 +14,7 @@ from orchestrator.jobs.spec.sections import SpecSection
 from orchestrator.jobs.spec.value_types import make_spec_error
 
 SingleLine = Annotated[str, StringConstraints(pattern=r"^[^\x00-\x1f]+$", max_length=1000)]
-_PATH_OR_URL = re.compile(r"(-e +)?\.(/|\[|$)|(git\+)?[a-z]+://")
+_PACKAGE_PATH_OR_URL = re.compile(r"(-e +)?\.(/|\[|$)|(git\+)?[a-z]+://")
 _IMAGE = re.compile(
     r"/.*\.sif|([a-z0-9][a-z0-9.-]*(:[0-9]+)?/)?[a-z0-9][a-z0-9._/-]*(:\w[\w.-]{0,127})?(@sha256:[0-9a-f]{64})?",
     re.ASCII,
@@ -29,7 +29,7 @@ def _check_requirement(text: str) -> str:
             "put it into `secrets`, as UV_INDEX or in a variable such as ${TOKEN}"
         )
     try:
-        if not _PATH_OR_URL.match(text):
+        if not _PACKAGE_PATH_OR_URL.match(text):
             Requirement(text)
     except InvalidRequirement as error:
         why = str(error).splitlines()[0]

@@ -112,7 +112,7 @@ def _parse_definition(columns: Mapping[str, Any]) -> JobDefinition | None:
 
 
 def lock_jobs(connection: Connection, job_ids: Collection[str]) -> set[str]:
-    """Lock jobs and their sets until the transaction ends.
+    """Lock jobs until the transaction ends.
 
     Return those that are neither deleted nor being deleted.
     """

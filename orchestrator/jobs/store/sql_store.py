@@ -37,7 +37,6 @@ from sqlalchemy import (
 
 from orchestrator.accounts.principal import SERVER, Principal
 from orchestrator.accounts.rules.user_limits import UserLimits
-from orchestrator.accounts.store import tickets
 from orchestrator.accounts.store.audit import SqlAudit, add_entries
 from orchestrator.accounts.store.projects import SqlProjects
 from orchestrator.accounts.store.user_usage import enforce_user_limits
@@ -521,13 +520,6 @@ class SqlStore(JobQueries):
             upsert(connection, META, [{"key": "storage", "value": url}], ("key",))
             if before is not None:
                 _rewrite_urls(connection, f"{before.rstrip('/')}/", f"{url.rstrip('/')}/")
-
-    def use_ticket(self, ticket_id: str, now: float) -> bool:
-        """Mark a login link, a form or a session as used up. Return False if it already was."""
-        return tickets.use_ticket(self._engine, ticket_id, now)
-
-    def is_ticket_used(self, ticket_id: str) -> bool:
-        return tickets.is_ticket_used(self._engine, ticket_id)
 
     def ping(self) -> None:
         """Check the database. Raises Unavailable if it does not respond or has no tables."""

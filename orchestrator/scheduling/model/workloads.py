@@ -29,7 +29,7 @@ MOST_MIN_RUNS = 12.0  # so that the owner of a quota never waits longer than an 
 class QueueKey(NamedTuple):
     """A job's place in its project; lower comes first."""
 
-    negated_priority: int  # the negated priority
+    negated_priority: int
     level: int  # see ``SchedulerConfig.level``
     created_at: float
     id: str

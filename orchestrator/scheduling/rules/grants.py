@@ -11,11 +11,8 @@ Invariants
 - A victim hears of a claim only after that claim was saved. When the claim ends, the request to
   vacate is withdrawn.
 
-A claim is capacity that belongs to a waiting job, the
-claimant, and its victims are the jobs that must leave it. A claim binds once no victim is in its
-minimum run. ``Vacate`` asks a group to give up healthy nodes, and with ``whole`` to save and end.
-Assignments and
-reports name nodes by their index in the attempt.
+``Vacate`` asks a group to give up healthy nodes, and with ``whole`` to save and end. Assignments
+and reports name nodes by their index in the attempt.
 """
 
 from __future__ import annotations

@@ -13,7 +13,7 @@ from api.pages.app import ROUTERS
 from api.pages.routes.login import LOGIN_LIMIT, choose_redirect_path
 from api.security import auth, credentials, sessions
 from keepstep import Client
-from orchestrator.accounts.store.tickets import KEEP_S
+from orchestrator.accounts.store.users import KEEP_TICKETS_S
 from tests.api.cli.calls import keepstep
 from tests.api.conftest import TOKEN, NoCluster, Running, serving
 from tests.api.pages.conftest import Visitor
@@ -149,13 +149,13 @@ def test_signing_out_revokes_copies_of_the_cookie(visitor: Visitor, stranger: Vi
     assert [stranger.poll(path).status_code for path in (API, "/jobs", "/login")] == [401, 303, 200]
     stranger.sign_in()
     assert stranger.get(API).status_code == 200
-    assert KEEP_S > sessions.SESSION_S
+    assert KEEP_TICKETS_S > sessions.SESSION_S
 
 
 def test_a_sign_out_holds_during_an_outage(server: Running, visitor: Visitor) -> None:
     (session,) = re.findall(r'name="csrf" value="(\w+)"', visitor.get("/nothing").text)
     now = server.control.clock.now()
-    server.control.store.use_ticket(session, now)
+    server.control.store.accounts.use_ticket(session, now)
     with server.without_database():
         assert visitor.get("/submit").status_code == visitor.get(API).json()["status"] == 503
     assert visitor.get("/submit").status_code == 303

@@ -2,10 +2,7 @@
 
 A pause begins when a job recovers, becomes unreachable, or its coordinator reports ``LongPause``.
 It ends with the next step. Most last seconds, so only a long one gets an event of the server, which
-``messages.build_job_notifications`` turns into a notification.
-
-``pause.since``
-is None while the job does not pause.
+``build_job_notifications`` turns into a notification.
 """
 
 from __future__ import annotations
