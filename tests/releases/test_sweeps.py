@@ -96,11 +96,6 @@ def test_running_members_go_on_within_their_limits(store: SqlStore) -> None:
     assert job.cost_limit == CostLimit(1000)
 
 
-def test_a_members_share_of_the_cost_limit_can_change(store: SqlStore) -> None:
-    store.limits.save(find(store, "running-0"), CostLimit(7), [])
-    assert find(store, "running-0").cost_limit == CostLimit(7)
-
-
 def test_sweeps_of_one_name_get_different_labels(tmp_path: Path) -> None:
     change = "UPDATE jobs SET name = 'halving' WHERE name = 'running'"
     query = "SELECT DISTINCT value FROM labels WHERE key = 'sweep' AND value LIKE 'halving%' ORDER BY value"

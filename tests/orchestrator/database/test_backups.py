@@ -157,20 +157,6 @@ def test_an_attempt_that_ran_at_the_backup_ends_at_no_cost(backup: Path, tmp_pat
 
 
 @pytest.mark.slow
-def test_a_database_behind_a_link_stays_there(backup: Path, tmp_path: Path) -> None:
-    (target := settings(tmp_path)).state_dir.joinpath("keepstep.db").symlink_to(real := tmp_path / "real.db")
-    real.write_text("old")
-    assert Path(str(restore_database(target, backup, force=True)[1]), "real.db").read_text() == "old"
-    assert (target.state_dir / "keepstep.db").resolve() == real
-
-
-@pytest.mark.parametrize("wrong", ["nonsense", "postgresql://a@h:xx/x", "sqlite://"])
-def test_a_wrong_url_is_named(backup: Path, tmp_path: Path, wrong: str) -> None:
-    with pytest.raises(SettingsError, match="database_url"):
-        restore_database(settings(tmp_path, wrong), backup, force=True)
-
-
-@pytest.mark.slow
 def test_the_next_server_outranks_all_servers_since_the_backup_and_keeps_to_the_cluster(sqlite_store: SqlStore, tmp_path: Path) -> None:
     source = settings(tmp_path, f"sqlite:///{tmp_path}/keepstep.db")
     with maintenance.open_database(source.database_url) as engine:

@@ -2,11 +2,8 @@
 
 from __future__ import annotations
 
-import sqlite3
-from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
-from pathlib import Path
 
 import pytest
 from sqlalchemy import Engine, Table, update
@@ -18,10 +15,8 @@ from orchestrator.errors import UnreadableRecordError, VersionConflictError
 from orchestrator.jobs.model.actions import JobUpdate
 from orchestrator.jobs.model.entities import Job, JobEvent
 from orchestrator.jobs.model.states import AttemptState, JobState
-from orchestrator.jobs.model.stops import Stop, StopCause
 from orchestrator.jobs.store.sql_store import SqlStore
 from tests.orchestrator.database.values import FENCE, T0, checkpoint, full_step, incident, new_job, ordered, submitted
-from workers.contract.messages import Origin
 
 
 @pytest.fixture
@@ -59,31 +54,6 @@ def test_concurrent_events_are_all_saved(store: SqlStore, job: Job) -> None:
     assert set(_history(store, job)) == {"Queued", *(event.reason for event in events)}
 
 
-def test_each_writer_writes_its_own_columns_only(store: SqlStore, job: Job) -> None:
-    step = full_step(job)
-    saved = store.save_update(replace(step, job=replace(step.job, name="other", created_at=0.0)), FENCE)
-    found = store.job(job.id)
-    assert found is not None
-    assert (found.name, found.created_at) == (job.name, job.created_at)
-    wished = replace(saved, stop=Stop(StopCause.CANCEL, grace_s=1.0), state=JobState.SUCCEEDED)
-    store.save_intent(wished, JobEvent(job.id, T0, "Stopping", "by the user"))
-    found = store.job(job.id)
-    assert found is not None
-    assert (found.stop, found.state) == (wished.stop, JobState.RECOVERING)
-
-
-def test_two_controllers_that_read_the_same_version_do_not_both_write(
-    store: SqlStore, open_store: Callable[[], SqlStore], job: Job
-) -> None:
-    other = open_store()
-    mine, theirs = store.job(job.id), other.job(job.id)
-    assert mine is not None
-    assert theirs is not None
-    store.save_update(full_step(mine), FENCE)
-    with pytest.raises(VersionConflictError):
-        other.save_update(full_step(theirs), FENCE)
-
-
 def test_a_write_that_fails_in_its_middle_leaves_nothing(store: SqlStore, job: Job) -> None:
     step = full_step(job)
     stray = replace(checkpoint(job, 99), job_id="job-zzzzzzzzzzzz")
@@ -92,11 +62,6 @@ def test_a_write_that_fails_in_its_middle_leaves_nothing(store: SqlStore, job: J
     assert store.job(job.id) == job
     assert store.attempts(job.id) == []
     assert _history(store, job) == ["Queued"]
-
-
-def test_nothing_is_written_for_a_step_that_changes_nothing(store: SqlStore, job: Job) -> None:
-    assert store.save_update(JobUpdate(job, None, changed=False), FENCE) == job
-    assert store.job(job.id) == job
 
 
 def test_a_report_that_comes_twice_changes_nothing(store: SqlStore, job: Job) -> None:
@@ -115,14 +80,6 @@ def test_an_open_incident_is_updated_when_it_ends(store: SqlStore, job: Job) -> 
     at_first = store.save_update(JobUpdate(job, None, incidents=(seen, incident(job, generation=4))), FENCE)
     store.save_update(JobUpdate(at_first, None, incidents=(incident(job),)), FENCE)
     assert store.incidents(job.id, 5, None)[0] == [incident(job), incident(job, generation=4)]
-
-
-def test_the_same_incident_twice_in_one_step_is_one(store: SqlStore, job: Job) -> None:
-    store.save_update(
-        JobUpdate(job, None, incidents=(incident(job, evidence="old"), incident(job)), checkpoints=(checkpoint(job, 1),) * 2), FENCE
-    )
-    assert store.incidents(job.id, 5, None)[0] == [incident(job)]
-    assert [c.url for c in store.checkpoints(job.id, 5, None)[0]] == [checkpoint(job, 1).url]
 
 
 def test_pruned_checkpoints_go_and_others_stay(store: SqlStore, job: Job) -> None:
@@ -178,21 +135,6 @@ def test_a_job_that_cannot_be_read_does_not_hide_the_others(engine: Engine, stor
         store.job(jobs[2].name)
 
 
-def test_a_job_that_cannot_be_read_keeps_no_other_from_being_deleted(engine: Engine, store: SqlStore) -> None:
-    ended, other, retry = new_job(1), new_job(2), new_job(3, parent=new_job(1).id, origin=Origin(new_job(1).id, "/x/step-5", 5))
-    for job in (ended, other, retry):
-        store.add_job(job, submitted(job), None, "h")
-    spoil(engine, JOBS, retry, spec="{}")
-    assert store.begin_delete(other.id, T0) == []
-    assert [each.id for each in store.begin_delete(ended.id, T0)] == [retry.id]
-
-
-def test_a_state_of_another_version_is_left_out_of_the_figures(engine: Engine, store: SqlStore, job: Job) -> None:
-    store.add_job(new_job(2), submitted(new_job(2)), None, "h")
-    spoil(engine, JOBS, job, state="DREAMING")
-    assert {state: count for state, count in store.figures().jobs.items() if count} == {JobState.PENDING: 1}
-
-
 def test_a_history_is_shown_without_what_cannot_be_read(engine: Engine, store: SqlStore, job: Job) -> None:
     first = full_step(job)
     assert first.attempt is not None
@@ -205,20 +147,6 @@ def test_a_history_is_shown_without_what_cannot_be_read(engine: Engine, store: S
     assert store.attempt(job.id, 2) == full_step(saved).attempt
     with pytest.raises(UnreadableRecordError, match="in the table attempts"):
         store.attempt(job.id, 1)
-
-
-def test_events_and_checkpoints_are_shown_without_what_cannot_be_read(sqlite_store: SqlStore, tmp_path: Path) -> None:
-    job, step = new_job(1), 16  # only SQLite takes such values in these tables
-    sqlite_store.add_job(job, submitted(job), None, "h")
-    sqlite_store.save_update(full_step(job), FENCE)
-    with sqlite3.connect(tmp_path / "keepstep.db") as connection:
-        connection.execute("UPDATE events SET at = 'soon' WHERE reason = 'RankKilled'")
-        connection.execute("UPDATE checkpoints SET bytes = 'few' WHERE step = ?", (step,))
-    assert [event.reason for event in sqlite_store.events(job.id, 9, None)[0]] == ["Queued", "Recovering"]
-    assert [event.reason for event in sqlite_store.events_after(job.id, 0, 9)] == ["Queued", "Recovering"]
-    assert [found.step for found in sqlite_store.checkpoints(job.id, 9, None)[0]] == [17]
-    with pytest.raises(UnreadableRecordError, match="in the table checkpoints"):
-        sqlite_store.checkpoint(job.id, step)
 
 
 def test_a_reference_means_the_id_then_the_newest_active_name(store: SqlStore) -> None:

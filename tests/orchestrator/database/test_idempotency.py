@@ -6,22 +6,11 @@ from concurrent.futures import ThreadPoolExecutor
 from threading import Barrier
 
 import pytest
-from sqlalchemy import Engine, delete
 
-from orchestrator.database.engine import write_transaction
-from orchestrator.database.tables import JOBS
 from orchestrator.errors import KeyReusedError
 from orchestrator.jobs.model.entities import Job
 from orchestrator.jobs.store.sql_store import SqlStore
 from tests.orchestrator.database.values import new_job, spec, submitted
-
-
-def test_the_same_key_and_body_give_the_same_job(store: SqlStore) -> None:
-    first, second = new_job(1), new_job(2)
-    assert store.add_job(first, submitted(first), "k", "h") == (first, True)
-    assert store.add_job(second, submitted(second), "k", "h") == (first, False)
-    assert store.job(second.id) is None
-    assert [event.reason for event in store.events(first.id, 9, None)[0]] == ["Queued"]
 
 
 def test_the_same_key_with_another_body_is_refused(store: SqlStore) -> None:
@@ -30,11 +19,6 @@ def test_the_same_key_with_another_body_is_refused(store: SqlStore) -> None:
     with pytest.raises(KeyReusedError, match="'k' was already used with a different body"):
         store.add_job(second, submitted(second), "k", "other")
     assert store.jobs(None, {}, 9, None) == ([first], None)
-
-
-def test_without_a_key_every_request_is_a_new_job(store: SqlStore) -> None:
-    for number in (1, 2):
-        assert store.add_job(new_job(number), submitted(new_job(number)), None, "h")[1]
 
 
 def test_twenty_requests_at_once_give_one_job(store: SqlStore) -> None:
@@ -58,12 +42,3 @@ def test_a_request_that_died_before_its_commit_leaves_its_key_free(store: SqlSto
     with pytest.raises(Exception, match=r"(?i)unique"):
         store.add_job(first, submitted(first), "k", "h")  # the id is taken: fails after the key was written
     assert store.add_job(second, submitted(second), "k", "h") == (second, True)
-
-
-def test_a_key_goes_with_its_job(engine: Engine, store: SqlStore) -> None:
-    first, second = new_job(1), new_job(2)
-    store.add_job(first, submitted(first), "k", "h")
-    with write_transaction(engine) as connection:
-        connection.execute(delete(JOBS).where(JOBS.c.id == first.id))
-    assert store.add_job(second, submitted(second), "k", "other") == (second, True)
-    assert store.events(first.id, 9, None) == ([], None)

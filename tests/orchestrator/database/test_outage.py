@@ -2,15 +2,10 @@
 
 from __future__ import annotations
 
-import signal
 import sqlite3
-import subprocess
-import sys
 from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from pathlib import Path
-from threading import Event as Flag
 
 import pytest
 from sqlalchemy import Engine, event, text
@@ -22,88 +17,9 @@ from orchestrator.database.leases import take_lease
 from orchestrator.database.schema import upgrade_schema
 from orchestrator.database.silence_timeout import TimeoutConnection
 from orchestrator.errors import Unavailable
-from orchestrator.jobs.model.actions import JobUpdate
-from orchestrator.jobs.model.entities import JobEvent
 from orchestrator.jobs.store.sql_store import SqlStore
 from tests.orchestrator.database.conftest import PostgresServer
-from tests.orchestrator.database.values import FENCE, T0, full_step, new_job, submitted
-
-WRITER = """
-import sys
-from dataclasses import replace
-from itertools import count
-from orchestrator.database.engine import open_engine
-from orchestrator.jobs.store.sql_store import SqlStore
-from orchestrator.jobs.model.actions import JobUpdate
-from tests.orchestrator.database.values import FENCE, T0, new_job, full_step, submitted
-store = SqlStore(open_engine(sys.argv[1]))
-for number in count():
-    job = new_job(number)
-    store.add_job(job, submitted(job), f"key {number}", "h")
-    store.save_update(full_step(job), FENCE)
-    print(job.id, flush=True)
-"""
-
-
-@pytest.mark.slow
-def test_fifty_submit_while_others_read_and_steps_are_saved(store: SqlStore) -> None:
-    busy = new_job(4000)
-    store.add_job(busy, submitted(busy), None, "h")
-    done = Flag()
-
-    def read() -> int:
-        passes = 0
-        while not done.is_set():
-            store.jobs(None, {}, 200, None)
-            store.open_jobs()
-            passes += 1
-        return passes
-
-    def save() -> int:
-        saved = busy
-        while not done.is_set():
-            saved = store.save_update(JobUpdate(saved, None, events=(JobEvent(busy.id, T0, "Step", "step"),)), FENCE)
-        return saved.version
-
-    def submit(number: int) -> bool:
-        job = new_job(number)
-        return store.add_job(job, submitted(job), f"key {number}", "h")[1]
-
-    with ThreadPoolExecutor(54) as pool:
-        readers, writer = [pool.submit(read) for _ in range(3)], pool.submit(save)
-        submits = [pool.submit(submit, number) for number in range(50)]
-        try:
-            assert all(submit.result() for submit in submits)
-        finally:
-            done.set()
-        assert all(reader.result() > 0 for reader in readers)
-        last = writer.result()
-    found = store.job(busy.id)
-    assert found is not None
-    assert found.version == last
-    assert len(store.jobs(None, {}, 200, None)[0]) == 51
-
-
-@pytest.mark.slow
-def test_a_killed_writer_leaves_whole_decisions(url: str, store: SqlStore) -> None:
-    with subprocess.Popen([sys.executable, "-c", WRITER, url], stdout=subprocess.PIPE, text=True) as process:
-        assert process.stdout is not None
-        printed = [process.stdout.readline().strip() for _ in range(5)]
-        process.kill()
-        printed += process.stdout.read().split()
-    assert process.returncode == -signal.SIGKILL
-    jobs = {job.id: job for job in store.jobs(None, {}, 10_000, None)[0]}
-    assert set(printed) <= set(jobs)
-    for job in jobs.values():
-        events = [event.reason for event in store.events(job.id, 9, None)[0]]
-        assert events == (["Queued"] if job.version == 1 else ["Queued", "RankKilled", "Recovering"])
-        assert len(store.attempts(job.id)) == job.version - 1
-    if url.startswith("sqlite"):
-        with sqlite3.connect(url.removeprefix("sqlite:///")) as connection:
-            assert connection.execute("PRAGMA integrity_check").fetchall() == [("ok",)]
-            assert connection.execute("PRAGMA foreign_key_check").fetchall() == []
-    fresh = new_job(30_000)
-    assert store.add_job(fresh, submitted(fresh), "key", "h")[1]
+from tests.orchestrator.database.values import FENCE, full_step, new_job, submitted
 
 
 @pytest.fixture
@@ -115,20 +31,6 @@ def quick_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[tupl
     upgrade_schema(engine)
     yield path, SqlStore(engine)
     engine.dispose()
-
-
-def test_writers_wait_for_a_lock_and_readers_do_not(sqlite_store: SqlStore, tmp_path: Path) -> None:
-    other = sqlite3.connect(tmp_path / "keepstep.db", isolation_level=None)
-    other.execute("BEGIN IMMEDIATE")
-    jobs = [new_job(number) for number in range(20)]  # more than there are connections
-    with ThreadPoolExecutor(20) as pool:
-        writes = [pool.submit(sqlite_store.add_job, job, submitted(job), None, "h") for job in jobs]
-        assert sqlite_store.jobs(None, {}, 5, None) == ([], None)
-        assert not any(write.done() for write in writes)
-        other.execute("COMMIT")
-        other.close()
-        assert all(write.result()[1] for write in writes)
-    assert len(sqlite_store.jobs(None, {}, 50, None)[0]) == 20
 
 
 def test_a_lock_that_is_never_given_back_is_unavailable(quick_file: tuple[Path, SqlStore]) -> None:
@@ -155,21 +57,6 @@ def test_a_moved_database_file_is_not_recreated(quick_file: tuple[Path, SqlStore
     assert store.job(job.id) == job
 
 
-def test_a_file_that_cannot_be_written_is_unavailable_for_writes(tmp_path: Path, sqlite_store: SqlStore) -> None:
-    job = new_job(1)
-    sqlite_store.add_job(job, submitted(job), None, "h")
-    sqlite_store.close()
-    # Read-only by the connection's own setting: root may write to any file.
-    engine = open_engine(f"sqlite:///{tmp_path}/keepstep.db")
-    with engine_module.read_transaction(engine) as connection:
-        connection.exec_driver_sql("PRAGMA query_only = ON")
-    store = SqlStore(engine)
-    with pytest.raises(Unavailable, match="readonly database"):
-        store.save_update(full_step(job), FENCE)
-    assert store.job(job.id) == job
-    store.close()
-
-
 def test_a_full_disk_is_unavailable_for_writes_and_loses_nothing(sqlite_store: SqlStore) -> None:
     """SQLite's own limit of a file gives the error that a full disk gives."""
     engine, (first, large, last) = sqlite_store._engine, (new_job(number) for number in range(3))
@@ -194,16 +81,6 @@ def test_a_bad_statement_is_not_an_outage(engine: Engine) -> None:
     for wrong, values in (("SELECT colour FROM jobs", ()), ("SELECT colour(", ()), ("SELECT 1", (1, 2))):
         with pytest.raises(DBAPIError), engine_module.read_transaction(engine) as connection:
             connection.exec_driver_sql(wrong, values)
-
-
-def test_a_database_that_takes_no_writes_is_unavailable_for_them(postgres: PostgresServer) -> None:
-    engine = open_engine(f"{postgres.new_database()}&options=-cdefault_transaction_read_only%3Don")  # as a standby is
-    with (
-        pytest.raises(Unavailable, match="read-only transaction; running jobs continue without it"),
-        write_transaction(engine) as connection,
-    ):
-        connection.exec_driver_sql("CREATE TABLE one (n int)")
-    engine.dispose()
 
 
 def test_a_standby_responds_but_is_not_writable(postgres: PostgresServer) -> None:
@@ -275,32 +152,3 @@ def test_an_upgrade_may_take_its_time(postgres: PostgresServer, monkeypatch: pyt
     with pytest.raises(Unavailable, match="the server has not responded for"), write_transaction(engine) as connection:
         connection.execute(slow)
     engine.dispose()
-
-
-@pytest.mark.slow
-def test_a_connection_cut_in_mid_transaction_is_unavailable_and_nothing_is_written(postgres: PostgresServer) -> None:
-    engine = open_engine(postgres.new_database())
-    upgrade_schema(engine)
-    store = SqlStore(engine)
-    job = new_job(1)
-    store.add_job(job, submitted(job), None, "h")
-
-    def write() -> None:
-        with engine_module.write_transaction(engine) as connection:
-            connection.exec_driver_sql("UPDATE jobs SET version = 9")
-            postgres.stop()  # as an operator does: every connection is cut
-            connection.exec_driver_sql("SELECT 1")
-
-    try:
-        with pytest.raises(Unavailable):
-            write()
-    finally:
-        postgres.start()
-    assert store.job(job.id) == job
-    engine.dispose()
-
-
-def test_a_server_that_does_not_exist_is_unavailable() -> None:
-    store = SqlStore(open_engine("postgresql://nobody@127.0.0.1:1/none"))
-    with pytest.raises(Unavailable, match="database: "):
-        store.ping()

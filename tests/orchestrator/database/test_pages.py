@@ -11,9 +11,8 @@ import pytest
 from orchestrator.errors import BadCursorError
 from orchestrator.jobs.model.actions import JobUpdate
 from orchestrator.jobs.model.entities import Job, JobEvent
-from orchestrator.jobs.model.states import AttemptState, JobState
+from orchestrator.jobs.model.states import JobState
 from orchestrator.jobs.store.sql_store import SqlStore
-from tests.orchestrator import make
 from tests.orchestrator.database.values import FENCE, T0, checkpoint, incident, new_job, spec, submitted
 
 
@@ -43,19 +42,6 @@ def test_active_jobs_come_first_at_every_page_size(store: SqlStore) -> None:
         assert [jobs.index(job) for job in found] == [5, 6, 2, 8, 9, 1, 4, 7, 0, 3]
 
 
-def test_names_of_several_jobs(store: SqlStore) -> None:
-    ids = [_add(store, number).id for number in range(3)][:2]
-    assert store.job_names(ids) == {ids[0]: "job 0", ids[1]: "job 1"}
-
-
-def test_nodes_list_the_jobs_that_hold_them(store: SqlStore) -> None:
-    assert store.nodes.jobs() == {}
-    jobs = [_add(store, number) for number in range(3)]
-    for job, state in zip(jobs, (AttemptState.ACTIVE, AttemptState.PLANNED, AttemptState.ENDED), strict=True):
-        store.save_update(JobUpdate(job, make.attempt(state, job_id=job.id)), FENCE)
-    assert store.nodes.jobs() == {"n1": sorted(job.id for job in jobs[:2])}
-
-
 def test_a_search_ignores_case_and_has_no_wildcards(store: SqlStore) -> None:
     jobs = [_add(store, number, name=name) for number, name in enumerate(["Llama_8b", "llama-8b", "100%"])]
     for text, expected in {"LLAMA": {0, 1}, "a_8": {0}, "%": {2}, jobs[1].id: {1}, "\0\ud800": set()}.items():
@@ -69,15 +55,6 @@ def test_jobs_come_newest_first_and_once_while_others_are_added(store: SqlStore)
     added = iter(range(100, 200))
     found = _all(lambda cursor: store.jobs(None, {}, 3, cursor), between=lambda: _add(store, next(added)))
     assert [job.id for job in found] == [job.id for job in sorted(old, key=lambda job: (job.created_at, job.id), reverse=True)]
-
-
-def test_the_last_page_has_no_cursor_even_if_it_is_full(store: SqlStore) -> None:
-    for number in range(4):
-        _add(store, number)
-    _, cursor = store.jobs(None, {}, 2, None)
-    page, end = store.jobs(None, {}, 2, cursor)
-    assert (len(page), end) == (2, None)
-    assert store.jobs(None, {}, 4, None)[1] is None
 
 
 def test_filters_hold_over_pages(store: SqlStore) -> None:

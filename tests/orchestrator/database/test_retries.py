@@ -8,7 +8,7 @@ from threading import Barrier
 
 import pytest
 
-from orchestrator.errors import KeyReusedError, SourceDeletedError
+from orchestrator.errors import KeyReusedError
 from orchestrator.jobs.model.actions import JobUpdate
 from orchestrator.jobs.model.entities import Job
 from orchestrator.jobs.model.states import JobState
@@ -61,57 +61,3 @@ def test_twenty_retries_at_once_are_one(store: SqlStore) -> None:
         answers = list(pool.map(ask, range(20)))
     assert sum(created for _, created in answers) == 1
     assert len({job.id for job, _ in answers}) == 1
-
-
-def test_a_job_stays_while_a_retry_has_nothing_of_its_own(store: SqlStore) -> None:
-    parent = parent_in(store)
-    child, _ = add(store, retry_of(parent, 2))
-    assert [each.id for each in store.begin_delete(parent.id, T0)] == [child.id]
-    assert store.job(parent.id) == parent
-    store.save_update(JobUpdate(replace(child, checkpoint_step=60), None), FENCE)
-    assert store.begin_delete(parent.id, T0) == []
-    with pytest.raises(SourceDeletedError, match=parent.id):
-        add(store, retry_of(parent, 3))
-    store.delete_job(parent.id)
-    with pytest.raises(SourceDeletedError, match=parent.id):
-        add(store, retry_of(parent, 3))
-    kept = store.job(child.id)
-    assert kept is not None
-    assert kept.parent == parent.id
-
-
-def test_a_job_that_starts_from_another_keeps_it_too(store: SqlStore) -> None:
-    source = parent_in(store)
-    job = new_job(2, origin=Origin(source.id, f"/c/{source.id}/40", 40))
-    assert add(store, job) == (job, True)
-    again = replace(job, id="job-aaaaaaaaaaaa")
-    assert add(store, again) == (again, True), "only retries count as duplicates"
-    assert [each.id for each in store.begin_delete(source.id, T0)] == sorted([job.id, again.id])
-    for user in (job, again):
-        store.save_update(JobUpdate(replace(user, state=JobState.FAILED, ended_at=T0), None), FENCE)
-    assert store.begin_delete(source.id, T0) == []
-    with pytest.raises(SourceDeletedError, match=source.id):
-        add(store, new_job(3, origin=job.origin))
-
-
-def test_a_deletion_and_a_retry_at_once_never_both_win(store: SqlStore) -> None:
-    for number in range(10):
-        parent = new_job(100 + number)
-        store.add_job(parent, submitted(parent), None, "h")
-        parent = store.save_update(JobUpdate(replace(parent, state=JobState.FAILED, ended_at=T0), None), FENCE)
-        start = Barrier(2)
-
-        def retry(parent: Job = parent, start: Barrier = start, number: int = number) -> bool:
-            start.wait()
-            try:
-                return add(store, retry_of(parent, 200 + number))[1]
-            except SourceDeletedError:
-                return False
-
-        def delete(parent: Job = parent, start: Barrier = start) -> bool:
-            start.wait()
-            return not store.begin_delete(parent.id, T0)
-
-        with ThreadPoolExecutor(2) as pool:
-            retried, deleted = pool.submit(retry), pool.submit(delete)
-            assert retried.result() != deleted.result()

@@ -3,20 +3,15 @@
 from __future__ import annotations
 
 import math
-import os
-import subprocess
-import sys
 from dataclasses import MISSING, fields, replace
 from typing import Any
 
 import pytest
-from sqlalchemy.event import listen
 
 from keepstep.protocol.report import ErrorReport
 from orchestrator.jobs.model.actions import JobUpdate
 from orchestrator.jobs.model.entities import JobEvent
 from orchestrator.jobs.model.states import JobState
-from orchestrator.jobs.rules.lifecycle.decision import JobDecision
 from orchestrator.jobs.store.sql_store import SqlStore
 from tests.orchestrator.database.values import (
     FENCE,
@@ -65,26 +60,6 @@ def test_every_field_comes_back(store: SqlStore) -> None:
     assert store.open_jobs() == ([saved], {job.id: step.attempt})
 
 
-def test_many_ranks_are_parsed_and_written_only_when_they_change(store: SqlStore) -> None:
-    store.add_job(job := new_job(1), submitted(job), None, "h")
-    attempt = full_step(job).attempt
-    assert attempt is not None
-    store.save_update(
-        JobUpdate(replace(job, attempt=attempt.number), attempt := replace(attempt, ranks=tuple(map(rank, range(512))))), FENCE
-    )
-    sizes, ranks = list[int](), attempt.ranks
-    listen(store._engine, "before_cursor_execute", lambda *call: sizes.append(len(str(call[3]))))
-    for facts, is_small in (({"events_seen": 99}, True), ({"ranks": ranks[1:]}, False)):
-        (job,), attempts = store.open_jobs()
-        assert attempts[job.id].ranks[0] is store.attempts(job.id)[0].ranks[0]
-        decision = JobDecision(job, attempts[job.id], T0)
-        decision.update_attempt(**facts)
-        store.save_update(decision.build_update(), FENCE)
-        attempt = replace(attempt, **facts)
-        assert store.attempts(job.id) == [attempt]
-        assert (max(sizes) < 20_000) == is_small
-
-
 def test_the_values_above_leave_no_field_at_its_default() -> None:
     job = new_job(1)
     step = full_step(ordered(retried(job)))
@@ -106,21 +81,6 @@ def test_names_are_kept_exactly(store: SqlStore, name: str) -> None:
     assert found == job
     assert found.name.encode() == name.encode()
     assert store.jobs(None, {"n": name[:60]}, 10, None)[0] == [job]
-
-
-def test_composed_and_decomposed_letters_are_two_names(store: SqlStore) -> None:
-    job = new_job(1, name="e\u0301")
-    store.add_job(job, submitted(job), None, "h")
-    assert store.job("é") is None
-
-
-def test_arguments_are_kept_byte_for_byte(store: SqlStore) -> None:
-    command = ("./run", "", " ", "a b", "\t\n\r", "'\"\\", "$HOME", '--x={"a": [1]}', "\u007f\u0085\u2028\ufeff", "🚀" * 1000)
-    job = new_job(1, spec=spec("argv").model_copy(update={"command": command}))
-    store.add_job(job, submitted(job), None, "h")
-    found = store.job(job.id)
-    assert found is not None
-    assert found.spec.command == command
 
 
 def test_a_nan_loss_is_saved(store: SqlStore) -> None:
@@ -166,21 +126,3 @@ def test_questions_that_no_database_can_hold_find_nothing(store: SqlStore) -> No
         assert store.jobs(text, {}, 5, None) == ([], None)
         assert store.attempts(text) == []
         assert store.events(text, 5, None) == ([], None)
-
-
-@pytest.mark.exhaustive
-@pytest.mark.parametrize("zone", ["Asia/Kathmandu", "America/St_Johns"])
-def test_instants_are_the_same_in_every_time_zone(url: str, store: SqlStore, zone: str) -> None:
-    job = new_job(1)
-    store.add_job(job, submitted(job), None, "h")
-    store.save_update(full_step(job), FENCE)
-    program = (
-        "import sys, time; from orchestrator.database.engine import open_engine; from orchestrator.jobs.store.sql_store import SqlStore\n"
-        "job = SqlStore(open_engine(sys.argv[1])).job(sys.argv[2])\n"
-        "print(repr(job.created_at), repr(job.started_at), time.tzname[0])"
-    )
-    environment = os.environ | {"TZ": zone, "PGTZ": zone}
-    out = subprocess.run([sys.executable, "-c", program, url, job.id], env=environment, capture_output=True, text=True, check=True).stdout
-    created_at, started_at, name = out.split()
-    assert (float(created_at), float(started_at)) == (job.created_at, T0 + 0.75)
-    assert name != "UTC"

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 import socket
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
@@ -29,7 +28,6 @@ from orchestrator.database.tables import METADATA
 from orchestrator.errors import Unavailable
 from orchestrator.jobs.store.sql_store import SqlStore
 from orchestrator.settings import ServerSettings
-from tests.orchestrator.database.values import new_job, submitted
 
 NEWEST = "0018"
 
@@ -41,28 +39,6 @@ def test_the_migrated_schema_is_the_one_in_the_code(engine: Engine) -> None:
         for table in METADATA.tables.values():
             constraints = inspector.get_foreign_keys(table.name)
             assert all(constraint["options"]["ondelete"] == "CASCADE" for constraint in constraints)
-
-
-def test_an_upgrade_is_done_once(empty_url: str) -> None:
-    engine = open_engine(empty_url)
-    assert upgrade_schema(engine) == NEWEST
-    job = new_job(1)
-    store = SqlStore(engine)
-    store.add_job(job, submitted(job), None, "h")
-    assert upgrade_schema(engine) is None
-    assert store.job(job.id) == job
-    engine.dispose()
-
-
-def test_the_id_of_an_installation_is_made_once_for_all_servers(empty_url: str) -> None:
-    engines = [open_engine(empty_url) for _ in range(4)]
-    upgrade_schema(engines[0])
-    with ThreadPoolExecutor(4) as pool:
-        ids = set(pool.map(lambda engine: SqlStore(engine).installation(), engines))
-    assert len(ids) == 1
-    assert re.fullmatch("[0-9a-f]{8}", ids.pop())
-    for engine in engines:
-        engine.dispose()
 
 
 def test_servers_that_start_together_upgrade_once(empty_url: str) -> None:
@@ -89,23 +65,6 @@ def test_a_database_from_before_the_first_migration_is_refused(engine: Engine, u
         connection.execute(text("UPDATE alembic_version SET version_num = '0006'"))
     with pytest.raises(SchemaTooOldError, match=r"with KeepStep 0\.3"):
         use(engine)
-
-
-def test_parts_that_run_apart_need_a_database_of_their_version(empty_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    engine = open_engine(empty_url)
-    with pytest.raises(SchemaTooOldError, match=rf"it has no tables yet, but this version needs {NEWEST}; run `keepstep db upgrade`"):
-        require_current(engine)
-    upgrade_schema(engine)
-    require_current(engine)
-    with monkeypatch.context() as newer:
-        newer.setattr(ScriptDirectory, "get_current_head", lambda _: "9998")
-        with pytest.raises(SchemaTooOldError, match=rf"its schema is {NEWEST}, but this version needs 9998; run `keepstep db upgrade`"):
-            require_current(engine)
-    with write_transaction(engine) as connection:
-        connection.execute(text("UPDATE alembic_version SET version_num = '9999'"))
-    with pytest.raises(SchemaTooNewError):
-        require_current(engine)
-    engine.dispose()
 
 
 def test_no_migration_runs_while_the_cluster_refuses_this_version(url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

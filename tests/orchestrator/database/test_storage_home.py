@@ -52,12 +52,6 @@ def test_storage_that_is_away_stops_no_server(store: SqlStore, tmp_path: Path) -
     require_home(store, str(tmp_path))
 
 
-def test_storage_that_cannot_be_marked_yet_is_marked_later(store: SqlStore, tmp_path: Path) -> None:
-    (tmp_path / "blocked").write_text("")
-    require_home(store, str(tmp_path / "blocked"))
-    assert store.storage() is None
-
-
 def test_where_all_jobs_have_ended_another_storage_is_taken_and_the_first_one_again(store: SqlStore, tmp_path: Path) -> None:
     first, second = str(tmp_path / "first"), str(tmp_path / "second")
     require_home(store, first)

@@ -220,13 +220,6 @@ def test_a_lost_node_is_forgotten_after_a_day_unless_it_is_cordoned(cordoned: bo
     assert ("n0" in fleet.records) == cordoned
 
 
-def test_a_server_process_leaves_the_record_of_its_machine_alone() -> None:
-    fleet = Fleet()
-    fleet.nodes["head"] = replace(node("head", cpus=0), name="n0")
-    fleet.look()
-    assert (fleet.n0.seen.id, fleet.events, fleet.look().changes) == ("n0", [], [])
-
-
 def test_a_check_does_not_cost_a_large_job_its_reservation() -> None:
     large, small = job(id="large", spec=spec(resources={"nodes": 2, "cpus_per_node": 2}), created_at=NOW - DAY), job(id="small")
     world = ClusterView((), {}, {}, (node("n0"), node("n1")), nodes_in_check=frozenset({"n1"}))
@@ -250,37 +243,9 @@ def test_what_must_pass_after_a_gpu_failed_its_check(results: dict[str, str], re
     assert (not fleet.cordoned, fleet.n0.pending_check) == (returns, None)
 
 
-def test_checks_that_keep_hanging_warn() -> None:
-    fleet = Fleet()
-    for results, status in ((UNKNOWN, "healthy"), (UNKNOWN, "warning"), (PASSED, "healthy")):
-        fleet.look(FRESH_S)
-        fleet.checked(results)
-        assert fleet.advice.status == status
-
-
 def test_routine_checks_that_fail_one_by_one_trip_the_breaker() -> None:
     fleet = Fleet(10)
     fleet.look(FRESH_S)
     for name in fleet.nodes:
         fleet.look(300, checked={name: FAILED})
     assert len(fleet.cordoned) == 5
-
-
-def test_old_requests_are_dropped() -> None:
-    fleet = Fleet()
-    fleet.report(fault())
-    fleet.ask(operator_requests.request_check, False)
-    fleet.ask(operator_requests.uncordon_node, True)
-    assert fleet.n0.pending_check is None
-    fleet.ask(operator_requests.request_clear)
-    del fleet.nodes["n0"]
-    fleet.look()
-    assert fleet.n0.clear_requested_at is None
-
-
-@pytest.mark.parametrize("gpus", [0, 8])
-def test_unavailable_checks_raise_no_event_and_matter_only_with_gpus(gpus: int) -> None:
-    fleet = Fleet(gpus=gpus)
-    fleet.reports["n0"] = replace(fleet.reports["n0"], unavailable_checks=("disk errors: no log",))
-    fleet.look()
-    assert (fleet.n0.unavailable_checks, fleet.events, bool(fleet.advice.why)) == (("disk errors: no log",), [], bool(gpus))

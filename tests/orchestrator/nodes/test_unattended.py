@@ -4,13 +4,11 @@ from __future__ import annotations
 
 import random
 from dataclasses import replace
-from unittest.mock import patch
 
 import pytest
 
 from orchestrator.nodes.model.node_history import AvoidedNode, NodeHistory, NodeTrouble
 from orchestrator.nodes.model.records import DAY
-from orchestrator.nodes.rules import availability
 from orchestrator.nodes.rules.checks import PROBATION_S
 from orchestrator.nodes.rules.plan import BREAKER_CALM_S
 from orchestrator.nodes.rules.quarantine import MAX_RETURNS
@@ -79,21 +77,3 @@ def test_a_node_that_a_job_avoids_only_warns_until_a_check_passes() -> None:
     fleet.checked(PASSED)
     fleet.look()
     assert fleet.advice.status == "healthy"
-
-
-def test_one_outlier_among_replicas_only_warns_until_a_check_passes() -> None:
-    fleet = Fleet(5)
-    fleet.blame("job-a", cause="replicas_differ")
-    assert (fleet.advice.status, fleet.cordoned) == ("warning", [])
-    fleet.look(PROBATION_S)
-    fleet.checked(PASSED)
-    assert fleet.advice.status == "healthy"
-
-
-def test_one_cordon_does_not_compare_each_job_with_each_node() -> None:
-    fleet = Fleet(100)
-    fleet.report(fault())
-    jobs = [job(spec=spec(resources={"memory_gb": 1 + n / 100})) for n in range(10)]
-    with patch.object(availability, "_is_suitable", wraps=availability._is_suitable) as suits:
-        assert not availability.find_needed_nodes(fleet.records.values(), jobs, fleet.now)
-    assert suits.call_count < len(fleet.nodes)

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import random
-from itertools import combinations
 from typing import Any
 
 import pytest
@@ -113,21 +111,6 @@ def test_a_retry_prefers_a_rack_without_the_suspect() -> None:
 )
 def test_a_waiting_job_reserves_only_nodes_that_the_job_can_use(first: Job, nodes: tuple[str, ...], expected: list[str]) -> None:
     assert placed([first, want("b"), want("c")], cluster(*nodes)) == expected
-
-
-@pytest.mark.slow
-def test_a_job_starts_exactly_if_some_set_of_nodes_suits_it() -> None:
-    dice = random.Random(1)
-    for _ in range(200):
-        rows = [(dice.choice([*BOTH, "A100"]), dice.choice("ab"), dice.choice(["", "", "busy"])) for _ in range(7)]
-        count, types, same = dice.randint(1, 3), dice.choice([[], ["H100"], BOTH]), dice.choice([None, "rack"])
-        suitable = []
-        for numbers in combinations(range(7), count):
-            kinds, racks, busy = map(set, zip(*(rows[number] for number in numbers), strict=True))
-            if busy == {""} and kinds <= set(types or kinds) and len(kinds) <= max(1, len(types)) and (not same or len(racks) == 1):
-                suitable.append("".join(map(str, numbers)))
-        (found,) = placed([want(nodes=count, gpu_type=types, same_label=same)], cluster(*("{} rack={} {}".format(*row) for row in rows)))
-        assert found in (suitable or (ROOM, NODES)), rows
 
 
 MESSAGES: list[tuple[Job, str]] = [

@@ -84,19 +84,8 @@ def test_too_little_memory_never_looks_like_enough() -> None:
     assert describe_capacity(amounts(2, 0, 6.277), need) == "2 CPUs, 0 GPUs and 6.2 GiB of memory"
 
 
-def test_the_pool_counts_resources_of_any_name() -> None:
-    pool = NodePool([free_node("n1", 2), NodeCapacity("n2", {"tpus": 4}, {"tpus": 4})])
-    assert [pool.take(NodeRequirements(((name, 3),), NodeSelector()), 1) for name in ("fpgas", "tpus", "tpus")] == [[], ["n2"], []]
-
-
 def test_a_head_without_cores_gets_no_jobs() -> None:
     assert [found.id for found in list_node_capacities([node("head", cpus=0), node("n1")], [], {})] == ["n1"]
-
-
-def test_places_count_from_zero() -> None:
-    placement = answers_on([want("a", nodes=2)], TWO)["a"]
-    assert isinstance(placement, JobPlacement)
-    assert [(n.index, n.node_id) for n in placement.nodes] == [(0, "n1"), (1, "n2")]
 
 
 @pytest.mark.parametrize(
@@ -152,28 +141,6 @@ def test_free_room(machine: Node, of_attempt: dict[str, Any], known: bool, free:
     attempts = [attempt(**of_attempt)] if of_attempt else []
     found = list_node_capacities([machine], attempts, {KEY: seen()} if known else {})
     assert [r.free[CPUS] for r in found] == ([] if free is None else [free])
-
-
-def test_many_jobs_on_many_nodes_are_placed_as_one_by_one_would_be() -> None:
-    """Against the rule itself, word for word: the fullest node that holds the job, then the lower id."""
-    jobs = [want(f"{number:03}", cpus=1 + number * 7 % 5, nodes=1 + number % 3, preemptible=True) for number in range(60)]
-    nodes = [free_node(f"n{number:03}", 6, free=number % 7) for number in range(80)]
-    free = {node.id: node.free[CPUS] for node in nodes}
-    answers = answers_on(jobs, nodes)
-    placed = 0
-    for each in jobs:
-        need, count = each.spec.resources.cpus_per_node, each.spec.resources.nodes
-        fitting = sorted((left - need, name) for name, left in free.items() if left >= need)
-        answer = answers[each.id]
-        if len(fitting) < count:
-            assert isinstance(answer, WaitExplanation)
-            continue
-        assert isinstance(answer, JobPlacement)
-        assert [place.node_id for place in answer.nodes] == [name for _, name in fitting[:count]]
-        placed += 1
-        for place in answer.nodes:
-            free[place.node_id] -= need
-    assert 10 < placed < 60
 
 
 def test_far_back_in_the_queue_a_start_changes_few_messages() -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import threading
-from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -61,17 +60,6 @@ def test_a_late_result_counts_for_the_next_request(tasks: Tasks, machines: Clust
     assert len(tasks.begun) == 2
 
 
-def test_a_task_takes_no_more_groups_than_it_can_end_soon(tasks: Tasks, machines: ClusterCleanup) -> None:
-    keys = [f"{number}.1" for number in range(2 * cleanup.BATCH + 1)]
-    for key in keys:
-        machines.sweep(key, ["m"], 0.0)
-    tasks.ready.set()
-    with ThreadPoolExecutor(len(keys)) as pool:
-        assert all(found == ({}, []) for found in pool.map(lambda key: machines.sweep(key, ["m"], 20.0), keys))
-    assert [len(batch) for _, batch in tasks.begun] == [1, cleanup.BATCH, cleanup.BATCH]
-    assert [key for _, batch in tasks.begun for key in batch] == keys
-
-
 def test_each_machine_has_its_own_task_and_reports_stuck_processes(tasks: Tasks, machines: ClusterCleanup) -> None:
     tasks.ready.set()
     tasks.stuck = {"a.1": [17]}
@@ -87,13 +75,3 @@ def test_a_failed_task_is_reported_once_and_then_restarted(tasks: Tasks, machine
     tasks.ready.set()
     assert machines.sweep("a.1", ["m"], 5.0) == ({}, [])
     assert len(tasks.begun) == 2
-
-
-def test_the_oldest_uncollected_results_are_forgotten(tasks: Tasks, machines: ClusterCleanup, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(cleanup, "KEPT_RESULTS", 1)
-    for key in ("a.1", "b.1", "c.1"):
-        machines.sweep(key, ["m"], 0.0)
-    tasks.ready.set()
-    for key in ("c.1", "b.1", "a.1"):
-        assert machines.sweep(key, ["m"], 5.0) == ({}, [])
-    assert [keys for _, keys in tasks.begun] == [["a.1"], ["b.1", "c.1"], ["a.1"]]

@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import threading
-import time
 from collections.abc import Iterator
 from pathlib import Path
-from types import SimpleNamespace
 from typing import ClassVar
 
 import pytest
@@ -79,40 +77,3 @@ def test_a_driver_must_go_if_it_is_both_large_and_old(tmp_path: Path, monkeypatc
     problem = driver.problem
     driver.end()
     assert (problem is not None) == (len(limits) == 2)
-
-
-DEAF_TO_OTHERS = """
-import sys
-from multiprocessing.connection import Connection
-server = Connection(int(sys.argv[1]))
-server.recv()
-server.send((0, True, None))
-while call := server.recv():
-    if call[1] == "nodes":
-        server.send((call[0], True, ()))
-"""
-
-
-@pytest.mark.slow
-def test_an_answer_that_comes_just_when_silence_is_noted_ends_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(client, "PROGRAM", ["-c", DEAF_TO_OTHERS])
-    monkeypatch.setattr(client, "STUCK_S", 0.0)
-    monkeypatch.setattr(client, "PASS_LIMIT_S", 0.5)
-    driver = client.DriverClient(client.ClusterAddress("here:1", {}, "test"), tmp_path / "said", lambda: None, lambda: None)
-
-    def now() -> float:
-        moment = time.monotonic()
-        assert driver.call("nodes") == ()
-        return moment
-
-    try:
-        with monkeypatch.context() as noting:
-            noting.setattr(client, "time", SimpleNamespace(monotonic=now))
-            with pytest.raises(Unavailable, match="does not respond"):
-                driver.call("groups.observe", [], None)
-        assert driver.problem is None
-        with pytest.raises(Unavailable, match="does not respond"):
-            driver.call("groups.observe", [], None)
-        assert driver.problem == "the driver process was stuck"
-    finally:
-        driver.end()

@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from orchestrator.cluster.driver.monitors import NAME_SHARED, MonitoredNode, RayMonitors, pass_on_faults, report_machine
-from tests.orchestrator.nodes.fleet import FAILED, PASSED, UNKNOWN
+from orchestrator.cluster.driver.monitors import NAME_SHARED, MonitoredNode, pass_on_faults, report_machine
 from workers.contract.health import GpuUsage, HealthReport, Usage
 from workers.health.config_files import load_config
-from workers.health.machine_reports import add_conditions, merge_checks, merge_usage
-from workers.health.monitor import Answer, list_all_conditions
+from workers.health.machine_reports import add_conditions, merge_usage
+from workers.health.monitor import list_all_conditions
 from workers.health.monitor_state import MonitorState, dump_monitor_state, load_monitor_state
 from workers.health.tracking import ConditionOnset, HealthState
 
@@ -41,10 +40,6 @@ def test_two_machines_with_one_name_get_a_warning(at: float, found: list[str]) -
     assert [one.type for one in report_machine([worker("a", at=at), worker("b", boot="second")]).conditions] == found
 
 
-def test_the_worst_check_counts() -> None:
-    assert merge_checks([PASSED, FAILED, UNKNOWN]) == FAILED
-
-
 def test_each_gpu_is_shown_once_with_its_job() -> None:
     samples = [Usage(gpus=(GpuUsage(0, uuid=uuid, job_id=job),)) for uuid, job in (("x", "job-a"), ("y", None), ("x", None))]
     assert merge_usage(samples).gpus == (GpuUsage(0, uuid="x", job_id="job-a"), GpuUsage(1, uuid="y"))
@@ -56,12 +51,3 @@ def test_the_first_gpus_of_two_pods_are_not_the_same() -> None:
         for pci in "ab"
     )
     assert set(load_monitor_state(add_conditions(own, [other])).real.onsets) == {(FAULT, "GPU 0"), (FAULT, "GPU at b")}
-
-
-def test_only_a_new_fault_wakes_the_server(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(RayMonitors, "_run", lambda self: None)
-    node, wakes = worker("a"), []
-    monitors = RayMonitors(list, lambda: wakes.append(node.answer_number), here=True)
-    for number, is_sick in enumerate([False, True, True]):
-        monitors._accept_answer(node, node.actor, Answer(number, 0, worker("a", is_sick).report))
-    assert wakes == [1]

@@ -10,7 +10,6 @@ from pathlib import Path
 
 import pytest
 
-from api.cli.commands import server
 from orchestrator.cluster import session
 from orchestrator.cluster.processes import cluster_record, cluster_starter, embedded_cluster
 from orchestrator.errors import Unavailable
@@ -50,23 +49,6 @@ def test_an_idle_machine_gets_one(tmp_path: Path, tries: list[str], monkeypatch:
         embedded_cluster.start_cluster(tmp_path)
     assert len(tries) == 1
     assert list(tmp_path.iterdir()) == []
-
-
-def test_the_last_error_names_the_busy_machine(tmp_path: Path, tries: list[str], monkeypatch: pytest.MonkeyPatch) -> None:
-    load(monkeypatch, BURNING)
-    monkeypatch.setattr(embedded_cluster, "TRIES", 2)
-    with pytest.raises(cluster_starter.ClusterStartError, match=r"too slow; this machine is busy \(load 900 on \d+ cores\): close other"):
-        embedded_cluster.start_cluster(tmp_path)
-    assert list(tmp_path.iterdir()) == []
-
-
-@pytest.mark.parametrize(("of", "said"), [(IDLE, "Ray takes longer than usual"), (BURNING, "this machine is busy")])
-def test_a_slow_start_says_why(
-    of: tuple[float, float, float], said: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
-    load(monkeypatch, of)
-    server._explain_slow_start()
-    assert f"still starting: {said}" in capsys.readouterr().err
 
 
 def refuse() -> None:

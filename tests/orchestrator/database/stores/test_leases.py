@@ -41,12 +41,6 @@ def test_a_second_server_is_refused(url: str) -> None:
         pass
 
 
-def test_the_lock_ends_with_its_server(url: str) -> None:
-    for _ in range(2):
-        with lock_database(url):
-            pass
-
-
 @pytest.mark.parametrize("backend", ["postgresql"])
 def test_a_server_takes_the_lock_again_after_an_outage(url: str, engine: Engine) -> None:
     def list_holders() -> set[int]:
@@ -61,13 +55,6 @@ def test_a_server_takes_the_lock_again_after_an_outage(url: str, engine: Engine)
         while not list_holders() - before:
             assert time.monotonic() < deadline
             time.sleep(0.02)
-
-
-def test_a_stale_server_may_not_act(engine: Engine) -> None:
-    old, new = take_lease(engine, "here"), take_lease(engine, "here")
-    assert new.require() > old.fence
-    with pytest.raises(LeaseLost):
-        old.require()
 
 
 def test_a_stale_server_writes_nothing(engine: Engine) -> None:

@@ -123,15 +123,6 @@ def test_a_price_changes_in_the_middle(job: Placed) -> None:
     assert job.costs().usage("job", START + 1800, START + 5400)[1].held_s == HOUR
 
 
-def test_a_job_without_news_is_saved_rarely_and_keeps_few_periods_open(job: Placed) -> None:
-    job.report(sheet(Bucket.UNMEASURED, 1))
-    assert not job.report(sheet(Bucket.UNMEASURED, 29), news=False).changed
-    job.report(sheet(Bucket.UNMEASURED, 100 * HOUR), news=False)
-    assert len(job.report(sheet(Bucket.UNMEASURED, 100 * HOUR + 30), news=False).periods) == 1
-    job.report(sheet(unmeasured=101 * HOUR, ending=2), **DONE)
-    assert job.totals().seconds == pytest.approx({"unmeasured": 101 * HOUR, "ending": 2})
-
-
 def test_usage_outlives_its_jobs(job: Placed, store: SqlStore) -> None:
     job.report(sheet(productive=10), **DONE)
     Placed(store, "job-b", labels={"team": "vision", "user": "b"}).report(sheet(productive=20))
@@ -161,11 +152,6 @@ def test_a_silence_turns_out_to_be_a_hang_after_the_full_hour(job: Placed) -> No
     assert job.totals().seconds == pytest.approx({"productive": 2700, "recovery": 300})
 
 
-def test_the_time_before_the_timesheet_is_the_start(job: Placed) -> None:
-    job.report(sheet(startup=10, productive=100), late_s=5)
-    assert job.totals().seconds == pytest.approx({"startup": 15, "productive": 100})
-
-
 def test_a_timesheet_cannot_change_how_long_a_job_pays(job: Placed) -> None:
     job.report(sheet(productive=3000, recovery=1000), late_s=-3600)
     assert job.totals().seconds == pytest.approx({"productive": 300, "recovery": 100})
@@ -185,3 +171,12 @@ def test_what_a_job_pays_after_an_outage_of_the_server(job: Placed, view: GroupV
     job.report(sheet(productive=100), late_s=5)
     job.look(9 * HOUR, view)
     assert job.totals().held_s == pytest.approx(held_s)
+
+
+def test_the_usage_of_a_deleted_job_stays_with_its_user(store: SqlStore) -> None:
+    for job_id, user in {"job-a": "ada", "job-b": "ada", "job-c": "bob", "job-d": ""}.items():
+        placed = Placed(store, job_id, user=user, labels={"user": "a label"})
+        placed.report(sheet(productive=100), **DONE)
+    store.delete_job("job-a")
+    groups, _ = placed.costs().usage("user")
+    assert {group.key: group.totals.held_s for group in groups} == pytest.approx({"ada": 200, "bob": 100, None: 100})

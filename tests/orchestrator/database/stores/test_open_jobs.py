@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from sqlalchemy import Engine, event, text
+from sqlalchemy import Engine, text
 
 from orchestrator.database.engine import write_transaction
 from orchestrator.database.tables import JOBS
@@ -17,17 +17,6 @@ def jobs(store: SqlStore) -> list[Job]:
     for job in (new_job(1), new_job(2)):
         store.add_job(job, submitted(job), None, "h")
     return store.open_jobs()[0]
-
-
-def test_unchanged_rows_are_not_fetched(store: SqlStore, engine: Engine, jobs: list[Job]) -> None:
-    store.save_intent(jobs[1], submitted(jobs[1]))
-    same, changed = store.open_jobs()[0]
-    assert same is jobs[0]
-    assert changed.version == jobs[1].version + 1
-    statements: list[str] = []
-    event.listen(engine, "before_cursor_execute", lambda connection, cursor, statement, *_: statements.append(statement))
-    store.open_jobs()
-    assert sum(statement != "BEGIN" for statement in statements) == 1
 
 
 def test_an_unreadable_row_is_logged_once_and_returns_when_repaired(

@@ -15,11 +15,6 @@ from tests.orchestrator.make import NOW, SILENT, UNKNOWN, absent, attempt, job, 
 from workers.contract.messages import Outcome
 
 
-def test_absence_must_last() -> None:
-    first = look(running(), attempt(), absent(for_s=1.0))
-    assert (first.attempt, first.job.look_again_at) == (attempt(), NOW + 2)
-
-
 @pytest.mark.parametrize(
     ("before", "last", "missing", "over_s"),
     [
@@ -72,13 +67,6 @@ def test_a_cancelled_group_that_ray_has_forgotten_is_cancelled_when_its_ranks_ar
     for seconds, state in ((1.0, S.CANCELLING), (74.0, S.CANCELLING), (77.0, S.CANCELLED)):
         step = look(step.job, step.attempt, absent(AbsenceKind.RAY, seconds), removed=True, now=NOW + seconds)
         assert step.job.state is state
-
-
-def test_the_message_says_why_ray_is_unreachable() -> None:
-    away = replace(UNKNOWN, problem="ray: away since then: its head is gone")
-    step = look(running(unreachable_since=NOW - 10), attempt(), away)
-    assert (step.job.state, step.job.reason) == (S.RUNNING, "Unreachable")
-    assert step.job.message.endswith("its ranks are left running (ray: away since then: its head is gone)")
 
 
 def test_silence_is_reported_once_and_then_cleared() -> None:

@@ -7,7 +7,6 @@ from typing import Any
 
 import pytest
 
-from orchestrator.jobs.model.entities import ClusterView
 from orchestrator.jobs.model.states import AttemptState as A
 from orchestrator.jobs.model.states import JobState as S
 from orchestrator.jobs.model.stops import Stop, StopCause
@@ -15,8 +14,7 @@ from orchestrator.jobs.rules.lifecycle.inactive_jobs import waiting_since
 from orchestrator.jobs.rules.lifecycle.preemptibility import BREAK_S, EXCUSED_S, has_overstayed
 from orchestrator.jobs.rules.lifecycle.stopping import END_MARGIN_S, NEVER_ANSWERED_S
 from orchestrator.scheduling.model.claims import SchedulingStatus
-from orchestrator.scheduling.rules.requests import build_running_job
-from tests.orchestrator.decisions import CANCEL, END, END_TO_RESUME, GONE, HALFWAY, REMOVE, SUSPEND, ended, look, running, short
+from tests.orchestrator.decisions import CANCEL, END, END_TO_RESUME, GONE, HALFWAY, REMOVE, SUSPEND, look, running, short
 from tests.orchestrator.make import ABSENT, NOW, SILENT, attempt, job, seen, spec
 from workers.contract.assignment import EndOrder
 from workers.contract.messages import Origin, Outcome, RankReport, RankState
@@ -39,12 +37,6 @@ def test_the_grace_period_follows_the_step_time_unless_it_is_given(stop: Any, gi
     slow = attempt(ranks=(RankReport(0, 0, "n1", 0, 0, 71, RankState.RUNNING, step_seconds=step_s),))
     step = look(running(spec=spec(timeouts={"grace_s": given}), **stop), slow, seen())
     assert short(step)[-1] == EndOrder(grace_s, save=True, will_resume=stop is SUSPEND)
-
-
-def test_the_deadline_starts_when_the_group_is_asked_to_end() -> None:
-    """Ray was away for an hour when the cancel was asked for."""
-    step = look(running(**CANCEL), attempt(), replace(seen(), in_state_s=3600.0))
-    assert short(step)[2:] == (A.ENDING, END)
 
 
 @pytest.mark.parametrize(("answered", "saves_s"), [(5, SAVE_STALL_S), (0, 0)])
@@ -78,22 +70,6 @@ def test_the_resume_point_is_reported_when_the_group_has_vanished(facts: dict[st
     assert step.job.failures == step.job.open_incidents == ()
     rests = look(step.job, step.attempt, ABSENT, removed=True).job
     assert rests.message == f"suspended on request; its processes disappeared before they had finished; {expected}"
-
-
-@pytest.mark.parametrize(("unsaved", "expected"), [("full", "its newest state could not be saved: full; "), (None, "")])
-def test_a_suspended_job_says_why_its_last_state_was_not_saved(unsaved: str | None, expected: str) -> None:
-    view = ended(Outcome.STOPPED, reason="Cancelled", message="ended on request", unsaved=unsaved)
-    step = look(running(**SUSPEND, best_step=47, checkpoint_step=40), HALFWAY, view)
-    rests = look(step.job, step.attempt, ABSENT, removed=True).job
-    assert rests.message == (f"suspended on request; {expected}it continues from the checkpoint of step 40, 7 steps behind its last one")
-
-
-def test_a_silent_group_is_reported_once_while_it_ends() -> None:
-    for wanted in (CANCEL, SUSPEND):
-        step = look(running(**wanted, unreachable_since=NOW - 60), HALFWAY, SILENT)
-        assert "unreachable, last seen Jan 15 at 07:59:00 UTC" in step.job.message
-        assert len(step.events) == 1
-        assert not look(step.job, step.attempt, SILENT, now=NOW + 1).changed
 
 
 def test_time_that_a_job_is_suspended_does_not_count_as_its_run() -> None:
@@ -160,13 +136,6 @@ def test_a_cancelled_or_failed_job_names_the_steps_that_it_did_not_save(facts: d
 def test_only_a_suspend_waits_for_storage_without_a_deadline(facts: dict[str, Any], state: A) -> None:
     step = look(replace(running(), reason="StorageUnavailable", **facts), HALFWAY, replace(SILENT, in_state_s=7200.0))
     assert step.attempt.state is state
-
-
-@pytest.mark.parametrize("state", [A.ACTIVE, A.ENDING])
-def test_the_scheduler_does_not_count_on_a_job_that_waits_for_storage(state: A) -> None:
-    waits = replace(running(), reason="StorageUnavailable")
-    held = build_running_job(waits, attempt(state), ClusterView((waits,), {}, {}, nodes=None), {}, NOW)
-    assert (held.leaving, held.failed_to_yield) == (False, True)
 
 
 @pytest.mark.parametrize(

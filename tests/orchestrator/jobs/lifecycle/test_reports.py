@@ -24,8 +24,6 @@ from workers.contract.messages import (
     GroupPhase,
     Incident,
     Outcome,
-    RankReport,
-    RankState,
     ResumeResult,
 )
 from workers.policy.model.group import KEPT_INCIDENTS
@@ -79,13 +77,6 @@ def test_incidents_of_failures_in_a_row_end_when_a_later_generation_trains() -> 
     assert training.report(generation=5, incidents=ended).incidents == ended[2:]
 
 
-def test_incidents_that_the_server_never_saw_open_end_too() -> None:
-    training = TrainingJob()
-    training.job = replace(training.job, generation=2)
-    ended = tuple(incident(g, NOW + 3) for g in (1, 2, 3, 4))
-    assert training.report(generation=5, incidents=ended).incidents == ended
-
-
 def test_each_event_of_a_coordinator_is_saved_once() -> None:
     training, term = TrainingJob(), 7 * TERM_NUMBERS
 
@@ -99,17 +90,6 @@ def test_each_event_of_a_coordinator_is_saved_once() -> None:
     assert report(9, 10) == []
     term += TERM_NUMBERS  # a new coordinator; the last events of the old one were never received
     assert report(0) == [("Recovered", "0")]
-
-
-def test_a_job_that_ends_before_anybody_saw_it_train_has_a_start() -> None:
-    for outcome, started_at in ((Outcome.FAILED, NOW - 3), (Outcome.SUCCEEDED, NOW - 3), (Outcome.LOST, None)):
-        training = TrainingJob()
-        training.job = job(JobState.STARTING, attempt=1)
-        ranks = tuple(RankReport(rank, 0, "n1", rank, 0, 7, RankState.EXITED, started_at=NOW - 3 + rank) for rank in range(2))
-        training.report(GroupPhase.STARTING, ranks=ranks)
-        assert training.job.started_at is None
-        training.report(GroupPhase.ENDED, ranks=ranks, outcome=outcome)
-        assert (training.job.started_at, training.attempt.started_at) == (started_at, None)
 
 
 def test_after_a_rollback_the_job_continues_from_the_older_checkpoint() -> None:

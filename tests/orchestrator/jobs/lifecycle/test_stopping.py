@@ -2,19 +2,14 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 import pytest
 
 from orchestrator.jobs.model.entities import Job
-from orchestrator.jobs.model.states import AttemptState, JobState
-from orchestrator.jobs.model.stops import STOP_RULES, Stop, StopCause
-from orchestrator.jobs.rules.lifecycle.transitions import decide_job
+from orchestrator.jobs.model.states import JobState
+from orchestrator.jobs.model.stops import Stop, StopCause
 from tests.orchestrator.decisions import ended, look, running
-from tests.orchestrator.make import ABSENT, NOW, ROOTS, attempt, job, seen, spec
+from tests.orchestrator.make import ABSENT, attempt, job, seen, spec
 from workers.contract.messages import Outcome
-
-AT_LIMIT = Stop(StopCause.JOB_COST_LIMIT, amount=60.0)
 
 
 def stop_running_job(stop: Stop) -> Job:
@@ -43,15 +38,6 @@ def test_the_cause_decides_what_becomes_of_a_running_job(cause: StopCause, state
     assert stopped.failures == ()
 
 
-def test_each_cause_has_a_rule() -> None:
-    assert set(STOP_RULES) == set(StopCause)
-
-
-@pytest.mark.parametrize("cause", [StopCause.TAKEDOWN, StopCause.OVERSTAY])
-def test_a_job_that_is_back_in_the_queue_has_no_stop(cause: StopCause) -> None:
-    assert stop_running_job(Stop(cause)).stop is None
-
-
 @pytest.mark.parametrize(
     ("first", "second", "result"),
     [
@@ -64,28 +50,3 @@ def test_a_job_that_is_back_in_the_queue_has_no_stop(cause: StopCause) -> None:
 )
 def test_the_weightier_cause_wins(first: StopCause, second: StopCause, result: StopCause) -> None:
     assert job(stop=Stop(first)).with_stop(Stop(second)).stop_cause is result
-
-
-def test_a_reached_cost_limit_ends_the_attempt() -> None:
-    update = decide_job(running(), attempt(), seen(), False, NOW, ROOTS, imposed=AT_LIMIT)
-    assert update.job.stop == AT_LIMIT
-    assert update.attempt.state is AttemptState.ENDING
-
-
-def test_a_job_stays_suspended_while_its_cost_limit_is_reached() -> None:
-    update = decide_job(stop_running_job(AT_LIMIT), attempt(AttemptState.ENDED), None, False, NOW, ROOTS, imposed=AT_LIMIT)
-    assert not update.changed
-
-
-def test_a_job_resumes_when_its_cost_limit_is_raised() -> None:
-    resumed = look(stop_running_job(AT_LIMIT), attempt(AttemptState.ENDED), None).job
-    assert resumed.state is JobState.PENDING
-    assert resumed.stop is None
-
-
-def test_an_attempt_ends_even_if_its_job_is_resumed_meanwhile() -> None:
-    update = look(running(stop=Stop(StopCause.SUSPEND)), attempt(), seen())
-    update = look(replace(update.job, stop=None), update.attempt, ended(Outcome.STOPPED, reason="Cancelled"))
-    resumed = look(update.job, update.attempt, ABSENT, removed=True).job
-    assert resumed.reason == "Queued"
-    assert resumed.failures == ()

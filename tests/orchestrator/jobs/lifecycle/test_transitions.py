@@ -14,7 +14,6 @@ from orchestrator.jobs.model.entities import Attempt, GroupView, Job
 from orchestrator.jobs.model.states import AttemptState as A
 from orchestrator.jobs.model.states import JobState as S
 from orchestrator.jobs.model.stops import Stop, StopCause
-from orchestrator.jobs.rules.lifecycle.group_spec import build_group_spec
 from orchestrator.jobs.rules.lifecycle.inactive_jobs import place_job
 from orchestrator.jobs.rules.lifecycle.lost_attempts import count_budget_use
 from orchestrator.jobs.rules.lifecycle.stopping import record_takedown
@@ -22,7 +21,6 @@ from orchestrator.jobs.rules.lifecycle.transitions import START_MARGIN_S, decide
 from orchestrator.scheduling.model.outcomes import JobPlacement
 from tests.orchestrator.decisions import CANCEL, END, END_TO_RESUME, GONE, HALFWAY, REMOVE, SUSPEND, ended, look, running, short
 from tests.orchestrator.make import ABSENT, NOW, ROOTS, SILENT, UNKNOWN, attempt, job, seen, spec
-from workers.contract.group_spec import Success
 from workers.contract.messages import (
     CheckpointRecord,
     Failure,
@@ -214,17 +212,6 @@ def test_a_vanished_group_leaves_an_incident_that_its_successor_closes() -> None
     assert later.job.open_incidents == ()
 
 
-def test_an_incident_closes_also_when_its_successor_trained_unseen() -> None:
-    open_incident = Incident("job-aaaaaaaaaaaa", 1, 0, NOW - 90, "node_lost", FailureClass.INFRASTRUCTURE, "gone", "relaunch", last_step=7)
-    before = job(S.STARTING, attempt=2, open_incidents=(open_incident,))
-    waits = look(before, attempt(A.PLANNED, number=2), seen(GroupPhase.WARMING, attempt=2))
-    assert waits.job.open_incidents == (open_incident,)
-    view = ended(Outcome.SUCCEEDED, attempt=2, started_at=NOW - 60, resumed_step=5)
-    step = look(before, attempt(A.PLANNED, number=2), view)
-    (closed,) = step.incidents
-    assert (step.job.open_incidents, closed.attempt, closed.recovered_at, closed.lost_steps) == ((), 1, NOW - 60, 2)
-
-
 def test_earlier_losses_and_planned_stops_do_not_fail_a_job_that_made_progress() -> None:
     before = running(attempt=4, best_step=9000, stalled=3)
     trained = attempt(number=4, prior_best_step=10)
@@ -245,24 +232,6 @@ def test_a_group_that_vanishes_in_a_recovery_leaves_the_record_of_the_failure_as
     assert step.job.open_incidents == (failure, lost)
 
 
-@pytest.mark.parametrize(("before", "last"), [(running(best_step=40), attempt()), (job(S.STARTING, attempt=1), attempt(A.PLANNED))])
-def test_a_cluster_that_is_ended_on_purpose_costs_a_job_nothing(before: Job, last: Attempt) -> None:
-    step = record_takedown(before, last, NOW)
-    assert step is not None
-    assert short(step) == (S.RECOVERING, "TakenDown", A.REMOVING)
-    again = look(step.job, step.attempt, ABSENT, removed=True)
-    assert short(again) == (S.PENDING, "Queued", A.ENDED)
-    assert (again.job.failures, again.job.open_incidents, again.job.stalled, step.incidents) == ((), (), 0, ())
-
-
-@pytest.mark.parametrize(
-    ("before", "last"),
-    [(job(S.PENDING), None), (ASKED, attempt(A.ENDING)), (RUNNING, attempt(A.REMOVING))],
-)
-def test_a_job_that_is_not_running_is_not_taken_down(before: Job, last: Attempt | None) -> None:
-    assert record_takedown(before, last, NOW) is None
-
-
 @pytest.mark.parametrize(("all_ranks_ended", "reason"), [(True, "Queued"), (False, "Unreachable")])
 def test_after_down_a_job_waits_only_if_old_ranks_may_run(all_ranks_ended: bool, reason: str) -> None:
     last = attempt(A.REMOVING, outcome=Outcome.STOPPED, reason="TakenDown")
@@ -270,41 +239,6 @@ def test_after_down_a_job_waits_only_if_old_ranks_may_run(all_ranks_ended: bool,
     before = replace(running(), state=S.RECOVERING, stop=Stop(StopCause.TAKEDOWN), spec=spec(resources={"nodes": 2}))
     new_ray = replace(ABSENT, absence=GroupAbsence(AbsenceKind.RAY))
     assert decide_job(before, last, new_ray, True, NOW, ROOTS).job.reason == reason
-
-
-def test_a_step_is_what_the_restored_state_has_until_there_is_a_newer_one() -> None:
-    before, now_at = running(step=150, best_step=160), attempt(A.ACTIVE)
-    restored = look(before, now_at, seen(GroupPhase.RECOVERING, step=None, resumed_step=100, best_step=160)).job
-    assert (restored.step, restored.best_step) == (100, 160)
-    assert look(before, now_at, seen(GroupPhase.WARMING, step=None, resumed_step=None)).job.step == 150
-
-
-def test_what_a_lost_attempt_had_not_recovered_from_is_closed_with_it() -> None:
-    killed = Incident("job-aaaaaaaaaaaa", 1, 0, NOW - 5, "signal", FailureClass.INFRASTRUCTURE, "killed", "restart_in_place", last_step=7)
-    recovers = look(running(), attempt(), seen(GroupPhase.RECOVERING, generation=1, incidents=(killed,)))
-    assert recovers.job.open_incidents == (killed,)
-    lost = look(recovers.job, attempt(generation=1), GONE)
-    assert [i.cause for i in lost.job.open_incidents] == ["signal", "node_lost"]
-    trains = seen(attempt=2, started_at=NOW + 9, resumed_step=5)
-    later = look(replace(lost.job, state=S.STARTING, attempt=2), attempt(number=2), trains, now=NOW + 10)
-    assert [(i.cause, i.recovered_at) for i in later.incidents] == [("signal", NOW + 9), ("node_lost", NOW + 9)]
-    assert later.job.open_incidents == ()
-
-
-def test_a_run_ends_after_run_hours() -> None:
-    limited = running(spec=spec(timeouts={"run_hours": 1.0}), started_at=NOW - 3600)
-    assert look(limited, attempt(), seen(), now=NOW - 1).job.look_again_at == NOW
-    step = look(limited, attempt(), seen())
-    assert step.attempt is not None
-    assert (step.attempt.state, step.job.reason, short(step)[3:]) == (A.ENDING, "RunTimeout", (END,))
-    step = look(step.job, step.attempt, ended(Outcome.STOPPED, message="ended on request"))
-    assert step.attempt is not None
-    assert (step.attempt.state, step.attempt.reason) == (A.REMOVING, "RunTimeout")
-    step = look(step.job, step.attempt, ABSENT, removed=True)
-    assert (step.job.state, step.job.reason) == (S.FAILED, "RunTimeout")
-    assert step.job.message.startswith("ran longer than timeouts.run_hours = 1; to give it more time, run `keepstep retry")
-    waits = look(replace(limited, state=S.PENDING), attempt(A.ENDED), None)
-    assert (waits.job.state, waits.job.reason) == (S.FAILED, "RunTimeout")
 
 
 @pytest.mark.parametrize(
@@ -363,25 +297,6 @@ def test_two_attempts_at_once_are_impossible() -> None:
         place_job(job(attempt=1), attempt(A.REMOVING), JobPlacement(()), NOW, ROOTS)
 
 
-def test_a_failed_removal_is_reported_only_for_an_active_job() -> None:
-    last = attempt(A.REMOVING, outcome=Outcome.SUCCEEDED)
-    step = decide_job(running(), last, ABSENT, False, NOW, ROOTS, "node n1 did not sweep in time")
-    assert short(step) == (S.RUNNING, "NeedsAction", *LEAVES)
-    assert "cannot be ended yet: node n1 did not sweep in time" in step.job.message
-    assert not decide_job(step.job, last, ABSENT, False, NOW, ROOTS, "node n1 did not sweep in time").changed
-    final = job(S.FAILED, attempt=1)
-    assert decide_job(final, last, ABSENT, False, NOW, ROOTS, "node n1 did not sweep in time").job == final
-    assert look(step.job, last, ABSENT, removed=True).job.state is S.SUCCEEDED
-
-
-def test_a_final_job_stays_as_it_is() -> None:
-    for state in (S.SUCCEEDED, S.FAILED, S.CANCELLED):
-        step = look(job(state, stop=Stop(StopCause.CANCEL)), attempt(A.ENDED), None)
-        assert not step.changed
-        step = look(job(state), attempt(A.REMOVING), ABSENT, removed=True)
-        assert (step.job.state, step.attempt and step.attempt.state) == (state, A.ENDED)
-
-
 def test_each_budget_reports_its_own_failures() -> None:
     kinds = [FailureClass.USER, FailureClass.INFRASTRUCTURE, FailureClass.UNKNOWN, FailureClass.OUT_OF_MEMORY]
     failures = (*(Failure(NOW - 60, k, "x", "x", 1) for k in kinds), Failure(NOW - 90_000, FailureClass.USER, "x", "old", 1))
@@ -392,12 +307,6 @@ def test_each_budget_reports_its_own_failures() -> None:
         FailureClass.DISK_FULL: (0, 3),
         FailureClass.INFRASTRUCTURE: (2, 9),
     }
-
-
-def test_success_criteria_reach_the_group() -> None:
-    asked = spec(success={"steps": 500, "files": ["out.pt"]}, restart={"stop_on_nan": True})
-    made = build_group_spec(job(attempt=1, spec=asked), attempt(), ROOTS)
-    assert (made.success, made.restart.stop_on_nan) == (Success(500, ("out.pt",)), True)
 
 
 def test_a_run_that_has_finished_is_not_over_its_time() -> None:

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
-from pathlib import Path
 
 import pytest
 
@@ -12,19 +11,11 @@ from orchestrator.jobs.loop import cluster_shutdown
 from orchestrator.jobs.model.entities import GroupPresence, GroupView, Job
 from orchestrator.jobs.model.states import JobState
 from orchestrator.jobs.rules.lifecycle.transitions import has_no_ranks_left
-from orchestrator.jobs.store.sql_store import SqlStore
 from tests.orchestrator.control_plane import Place
 from tests.orchestrator.make import ROOTS, SILENT
 from tests.simulation.group import SimGroup
 from workers.contract.messages import GroupPhase
 from workers.policy.checkpoints.final_checkpoint import SAVE_STALL_S
-
-
-@pytest.fixture
-def place(sqlite_store: SqlStore, tmp_path: Path) -> Iterator[Place]:
-    made = Place(sqlite_store, tmp_path / "jobs")
-    yield made
-    made.loop.stop()
 
 
 def trains(place: Place) -> tuple[Job, SimGroup]:

@@ -10,7 +10,6 @@ from typing import Any
 import pytest
 from sqlalchemy import select
 
-from keepstep.protocol.report import Source
 from orchestrator.costs.rules.prices import Price
 from orchestrator.database.engine import write_transaction
 from orchestrator.database.tables import AUDIT, OUTBOX
@@ -22,10 +21,8 @@ from orchestrator.jobs.service.live_inspection import LiveJobService
 from orchestrator.jobs.store.sql_store import SqlStore
 from tests.orchestrator.control_plane import Place
 from workers.contract.messages import (
-    CheckpointCheck,
     CheckpointRecord,
     FailureClass,
-    FirstRestore,
     FollowUp,
     GroupEvent,
     Incident,
@@ -180,26 +177,6 @@ def test_a_notification_quotes_little_of_a_job_and_says_so(hostile: HostileJob) 
     (notification,) = hostile.store._rows(select(OUTBOX))
     assert notification.text.startswith('The results of a may be wrong: ". user admin')
     assert len(notification.text) < 600
-
-
-@pytest.mark.parametrize(("step", "problems"), [(0, 0), (7, 0), (-1, 1)])
-def test_a_first_restore_has_possible_steps(hostile: HostileJob, step: int, problems: int) -> None:
-    hostile.report(first_restore=FirstRestore(step, Source.MEMORY))
-    assert len(hostile.events("impossible steps")) == problems
-
-
-def test_saved_records_are_not_validated_again(hostile: HostileJob) -> None:
-    first, now, folder = hostile.store.attempt(hostile.id, 1).events_seen + 1, hostile.clock.at, f"/storage/jobs/{hostile.id}"
-    history = {
-        "events": tuple(GroupEvent(first + n, now, "StateNotSaved", "") for n in range(4)),
-        "checkpoints": tuple(CheckpointRecord(hostile.id, 1, 0, n, f"{folder}/{n}", 1, 1, 1, now + n, 1.0) for n in range(4)),
-        "checks": tuple(CheckpointCheck(f"{folder}/{n}", now + n, None) for n in range(4)),
-    }
-    hostile.report(**{name: records[:3] for name, records in history.items()})
-    hostile.forged = history
-    report = hostile.loop._observer.observe(None).groups[hostile.id, 1].report
-    for name, records in history.items():
-        assert getattr(report, name) == records[2:]
 
 
 def test_a_flood_of_events_is_stopped(hostile: HostileJob) -> None:

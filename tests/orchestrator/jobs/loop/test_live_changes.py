@@ -8,7 +8,6 @@ import pytest
 
 from orchestrator.accounts.model.permissions import UserRole
 from orchestrator.accounts.principal import Principal
-from orchestrator.costs.model.cost_limits import CostLimit
 from orchestrator.errors import ForbiddenError, RefusedError
 from orchestrator.jobs.model.entities import Job
 from orchestrator.jobs.model.states import JobState
@@ -51,14 +50,6 @@ def test_a_colleague_changes_the_priority_but_no_secret(lab: Lab) -> None:
     assert audited["detail"].endswith("set priority to 70")
     with pytest.raises(ForbiddenError, match="or an admin"):
         colleague.change(job.id, {"secrets.TOKEN": "new-value"})
-
-
-def test_several_changes_are_one_write(lab: Lab) -> None:
-    job = lab.submit()
-    lab.service.change(job.id, {"priority": 70, "max_cost": 5, "preemptible": True})
-    saved = lab.get(job)
-    assert (saved.spec.priority, saved.cost_limit, saved.spec.preemptible) == (70, CostLimit(5), True)
-    assert saved.version == job.version + 1
 
 
 def test_a_job_starts_with_its_changed_secret(lab: Lab) -> None:

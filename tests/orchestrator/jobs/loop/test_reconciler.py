@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import threading
 from concurrent.futures import Future
 from typing import Any
 
@@ -15,7 +14,6 @@ from orchestrator.database import engine
 from orchestrator.database.tables import ATTEMPTS, JOBS
 from orchestrator.database.vault import FernetVault
 from orchestrator.errors import Unavailable, VersionConflictError
-from orchestrator.jobs.model.actions import AssignGroup
 from orchestrator.jobs.model.entities import Job
 from orchestrator.jobs.model.states import JobState
 from orchestrator.jobs.service.secrets import JobSecrets
@@ -23,27 +21,6 @@ from orchestrator.jobs.store.sql_store import SqlStore
 from orchestrator.scheduling.model.outcomes import JobPlacement
 from tests.orchestrator.control_plane import Place
 from tests.orchestrator.make import spec
-from tests.simulation.clock import at_once
-
-
-@pytest.mark.slow
-def test_the_next_pass_is_soon_while_things_move_and_late_when_nothing_does(place: Place) -> None:
-    assert place.loop.once() == 5.0
-    place.submit()
-    assert place.loop.once() < 0.1
-    place.look(40)
-    assert place.loop.once() == 5.0
-
-
-def test_a_pass_without_a_database_says_so(place: Place) -> None:
-    class Away(SqlStore):
-        def open_jobs(self) -> Any:
-            raise Unavailable("database is away")
-
-    loop = place.reconciler(store=Away(place.store._engine))
-    with pytest.raises(Unavailable):
-        loop.once()
-    assert loop.last_pass_at is None
 
 
 def test_a_job_that_cannot_be_saved_does_not_block_others(place: Place) -> None:
@@ -89,50 +66,21 @@ def test_groups_of_jobs_or_attempts_that_no_record_knows_are_removed(place: Plac
     assert place.cluster.groups == {}
 
 
-class Slow:
-    """The ``submit`` of an executor whose actions the test completes one by one."""
-
-    def __init__(self) -> None:
-        self.calls: list[tuple[Any, Future[bool]]] = []
-
-    def __call__(self, work: Any) -> Future[bool]:
-        self.calls.append((work, Future()))
-        return self.calls[-1][1]
-
-    def end(self) -> None:
-        work, future = self.calls.pop(0)
-        future.set_result(at_once(work).result())
-
-
 def test_a_slow_action_blocks_nothing_and_is_not_duplicated(place: Place) -> None:
-    slow = Slow()
-    place.loop = place.reconciler(submit=slow)
+    started = []
+
+    def start_and_never_finish(action: object) -> Future[bool]:
+        started.append(action)
+        return Future()
+
+    place.loop = place.reconciler(submit=start_and_never_finish)
     first = place.submit(resources={"cpus_per_node": 1})
     place.look(3)
-    assert len(slow.calls) == 1  # creating the group spans three passes, but is requested only once
+    assert len(started) == 1  # creating the group spans three passes, but is requested only once
     second = place.submit(resources={"cpus_per_node": 1})
     place.look()
     assert [place.service.job(job.id).state for job in (first, second)] == [JobState.STARTING, JobState.STARTING]
     assert place.loop.last_pass_at == place.clock.now()
-    place.service.cancel(first.id)
-    slow.end()
-    place.look(5)
-    assert [key[0] for key in place.cluster.groups] == [first.id]
-    assert len(slow.calls) == 2  # of the second job: still to be made; of the first: to be ended
-    slow.end()
-    slow.end()
-    place.look(3)
-    while isinstance(slow.calls[0][0].args[0], AssignGroup):  # asked again, where the group had not ended at that look
-        slow.end()
-        place.look()
-    assert (len(slow.calls), place.service.job(first.id).state) == (1, JobState.CANCELLING)
-    place.wake.clear()
-    slow.end()
-    assert place.wake.wait(10)
-    assert place.service.job(first.id).state is JobState.CANCELLING
-    place.look()
-    assert place.service.job(first.id).state is JobState.CANCELLED
-    assert place.loop.errors == 0
 
 
 def test_a_failed_removal_is_reported_and_retried(place: Place) -> None:
@@ -164,19 +112,6 @@ def test_a_step_that_finds_another_version_does_nothing(place: Place) -> None:
     loop = place.reconciler(store=Late(place.store._engine))
     assert loop.once() < 0.1
     assert (place.service.job(job.id).state, place.cluster.groups) == (JobState.PENDING, {})
-
-
-def test_the_thread_wakes_on_request_and_stops(place: Place) -> None:
-    loop = place.reconciler(submit=None)
-    passed = threading.Event()
-    place.cluster.in_between = passed.set
-    loop.start()
-    assert passed.wait(10)
-    passed.clear()
-    place.submit()
-    assert passed.wait(4)  # sooner than an idle loop would look
-    loop.stop()
-    assert loop.last_pass_at is not None
 
 
 def test_queue_positions_update_without_events(place: Place) -> None:

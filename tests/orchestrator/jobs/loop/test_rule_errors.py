@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import pkgutil
 from collections.abc import Callable
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -12,7 +11,6 @@ import pytest
 from orchestrator.jobs.model.entities import Job
 from orchestrator.jobs.model.states import JobState
 from orchestrator.jobs.rules.lifecycle.broken_jobs import PAUSE_S
-from orchestrator.jobs.store.sql_store import SqlStore
 from tests.orchestrator.control_plane import Place
 
 BreakRule = Callable[[str, Job], None]
@@ -26,11 +24,6 @@ RUNNING_RULES = [
     "scheduling.rules.grants.node_report",
     "jobs.rules.plan.watch_pause",
 ]
-
-
-@pytest.fixture
-def control(sqlite_store: SqlStore, tmp_path: Path) -> Place:
-    return Place(sqlite_store, tmp_path)
 
 
 @pytest.fixture

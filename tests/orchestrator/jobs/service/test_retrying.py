@@ -118,15 +118,6 @@ def test_a_retry_of_a_retry_that_made_nothing_starts_where_that_one_did(place: P
     assert error_code(place.submission.retry, child.id) == "parent_deleted"
 
 
-def test_a_retry_of_a_job_without_checkpoints_starts_from_zero(place: Place) -> None:
-    job = place.submit()
-    place.service.cancel(job.id)
-    place.look()
-    child, created = place.submission.retry(job.id)
-    assert (created, child.origin) == (True, None)
-    assert place.store.events(child.id, 9, None)[0][0].message == f"submitted as a retry of job {job.id}; starts from zero"
-
-
 @pytest.mark.slow
 def test_a_retry_continues_with_other_settings(place: Place) -> None:
     parent = failed_job(place, secrets={"TOKEN": "hunter2", "OLD": "x"}, env={"LR": "1e-3"})

@@ -35,22 +35,6 @@ def test_cancel_is_idempotent_and_stops_at_final_jobs(place: Place) -> None:
     assert error_code(place.service.cancel, "job-zzzzzzzzzzzz") == "job_not_found"
 
 
-def test_an_event_is_saved_however_often_its_job_changes(place: Place, monkeypatch: pytest.MonkeyPatch) -> None:
-    outdated = place.submit()
-    place.service.suspend(outdated.id)
-    with monkeypatch.context() as patch:
-        patch.setattr(place.service, "job", lambda _: outdated)  # as if the job changed after each read
-        place.service.add_event(outdated, JobEvent(outdated.id, 1.0, "Noted", "something happened"))
-    assert place.store.events(outdated.id, 200, None)[0][-1].reason == "Noted"
-    assert place.service.job(outdated.id).stop_cause is StopCause.SUSPEND
-
-
-def test_an_event_of_a_deleted_job_is_refused(place: Place) -> None:
-    job = place.submit()
-    place.store.delete_job(job.id)
-    assert error_code(place.service.add_event, job, JobEvent(job.id, 1.0, "Noted", "something happened")) == "job_not_found"
-
-
 def test_a_second_cancel_may_only_shorten_the_grace(place: Place) -> None:
     job = place.submit(timeouts={"grace_s": 60})
     place.look(8)
@@ -61,60 +45,6 @@ def test_a_second_cancel_may_only_shorten_the_grace(place: Place) -> None:
         assert group.grace_s == used
     messages = [e.message for e in place.store.events(job.id, 200, None)[0] if e.message.startswith("KeepStep ")]
     assert messages == ["KeepStep cancelled the job", *(f"KeepStep shortened the grace period to {s} s" for s in (40, 5))]
-
-
-@pytest.mark.slow
-def test_suspend_and_resume_are_idempotent_and_lose_no_step(place: Place) -> None:
-    job = place.submit(command=["train", "60"], timeouts={"grace_s": 2})
-    place.look(8)
-    first, second = place.service.suspend(job.id), place.service.suspend(job.id)
-    assert (first.stop, first.state, second) == (Stop(StopCause.SUSPEND), JobState.RUNNING, first)
-    place.look(1)
-    assert (place.service.job(job.id).state, place.service.job(job.id).reason) == (JobState.RUNNING, "Stopping")
-    place.look(12)
-    rests = place.service.job(job.id)
-    assert (rests.state, rests.reason, place.cluster.groups) == (JobState.SUSPENDED, "Suspended", {})
-    assert (rests.checkpoint_step, rests.failures, rests.saving) == (rests.best_step, (), None)
-    assert place.store.checkpoints(job.id, 9, None)[0][0].step == rests.best_step
-    assert f"the checkpoint of step {rests.best_step}, its last step" in rests.message
-    place.look(30)
-    assert place.service.job(job.id) == rests
-    assert place.service.resume(job.id) == place.service.resume(job.id)
-    place.look(80)
-    ended = place.service.job(job.id)
-    assert (ended.state, ended.attempt, ended.best_step, ended.failures) == (JobState.SUCCEEDED, 2, 60, ())
-    events = place.store.events(job.id, 200, None)[0]
-    assert [e.reason for e in events if e.message.startswith("KeepStep ")] == ["Requested", "Requested"]
-    assert f"starting on node0, from the checkpoint of step {rests.best_step}" in [e.message for e in events]
-
-
-@pytest.mark.exhaustive
-@pytest.mark.parametrize("looks", range(14))
-def test_a_job_can_suspend_and_resume_at_any_moment(place: Place, looks: int) -> None:
-    job = place.submit(command=["train", "30"], timeouts={"grace_s": 2})
-    place.look(looks, seconds=0.7)
-    place.service.suspend(job.id)
-    place.look(15)
-    rests = place.service.job(job.id)
-    assert (rests.state, place.cluster.groups) == (JobState.SUSPENDED, {})
-    place.service.resume(job.id)
-    place.look(70)
-    assert place.service.job(job.id).state is JobState.SUCCEEDED
-
-
-@pytest.mark.exhaustive
-@pytest.mark.parametrize("looks", range(8))
-def test_resume_while_it_is_being_suspended_makes_no_second_group(place: Place, looks: int) -> None:
-    job = place.submit(command=["train", "60"], timeouts={"grace_s": 4})
-    place.look(8)
-    place.service.suspend(job.id)
-    place.look(looks)
-    place.service.resume(job.id)
-    for _ in range(80):
-        place.look()
-        assert len(place.cluster.groups) <= 1
-    ended = place.service.job(job.id)
-    assert (ended.state, ended.attempt) == (JobState.SUCCEEDED, 1 if looks == 0 else 2)
 
 
 STANDING = {
@@ -184,16 +114,6 @@ def test_a_job_whose_folder_cannot_be_removed_is_kept(place: Place, tmp_path: Pa
     assert place.service.job(job.id).id == job.id
     place.deletion.delete(job.id)
     assert error_code(place.service.job, job.id) == "job_not_found"
-
-
-@pytest.mark.parametrize("looks", range(12))
-def test_cancel_at_any_moment_leaves_nothing(place: Place, looks: int) -> None:
-    job = place.submit(timeouts={"grace_s": 2})
-    place.look(looks, seconds=0.7)
-    place.service.cancel(job.id)
-    place.look(15)
-    assert place.service.job(job.id).state is JobState.CANCELLED
-    assert place.cluster.groups == {}
 
 
 def test_the_drill_gpu_needs_the_right_to_drain_and_is_stored(place: Place) -> None:

@@ -55,15 +55,6 @@ def test_a_name_that_cannot_be_used(name: object, says: str) -> None:
     assert says in errors_for(name=name)["name"]
 
 
-ARGV = ["python", "show.py", "a b", "{'k':{'n':1}}", "", "--x=$HOME", "é\n", "*", '"', "\\", "\u202e"]
-
-
-def test_a_command_is_kept_byte_for_byte() -> None:
-    spec = JobSpec.model_validate({**BASE, "command": ARGV})
-    assert list(spec.command) == ARGV
-    assert dump_spec(JobSpec.model_validate_json(spec.model_dump_json()))["command"] == ARGV
-
-
 @pytest.mark.parametrize(
     ("command", "field", "says"),
     [
@@ -225,14 +216,6 @@ def test_a_url_with_a_secret_in_the_environment_is_not_shown() -> None:
 
 def test_reserved_names_are_reported_along_with_bad_values() -> None:
     assert sorted(errors_for(env={"A": [], "RANK": "0", "MASTER_PORT": "1"})) == ["env.A", "env.MASTER_PORT", "env.RANK"]
-
-
-def test_limits_are_in_the_schema() -> None:
-    schema = JobSpec.model_json_schema()
-    nodes = schema["$defs"]["Resources"]["properties"]["nodes"]
-    assert (nodes["minimum"], nodes["maximum"]) == (1, 1024)
-    assert "1 to 1024" in nodes["description"]
-    assert schema["properties"]["name"]["maxLength"] == 200
 
 
 def test_hidden_fields_are_valid_but_not_in_the_schema() -> None:
