@@ -27,7 +27,7 @@ import httpx
 import psutil
 import pytest
 
-from tests.orchestrator.database.conftest import postgres  # noqa: F401, a fixture for here too
+from tests.orchestrator.database.postgres import postgres  # noqa: F401, a fixture for here too
 from tests.users import needs_root, readable_python
 from tests.waiting import wait_for
 from workers.system.processes import AGENT_MARK, SHARED

@@ -42,8 +42,8 @@ KEY = Fernet.generate_key().decode()
 TRAIN = {"command": ["train", "20"]}
 
 
-class Place:
-    """A control plane without the thread: each ``look`` is one pass."""
+class SimulatedPlane:
+    """A control plane without its thread. The test runs the reconciler's passes."""
 
     def __init__(self, store: SqlStore, folder: Path, prices: Sequence[Price] = ()) -> None:
         self.store, self.clock, self.wake = store, SimClock(), threading.Event()
@@ -103,7 +103,7 @@ class Place:
         zipfile.ZipFile(archive, "w").close()
         self.bundles.store(sha256, archive)
 
-    def look(self, times: int = 1, seconds: float = 1) -> None:
+    def run_passes(self, times: int = 1, seconds: float = 1) -> None:
         for _ in range(times):
             self.clock.at += seconds
             self.cluster.advance()

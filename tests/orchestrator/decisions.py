@@ -32,15 +32,15 @@ def look(job: Job, attempt: Attempt | None, view: GroupView | None, removed: boo
     return decide_job(job, attempt, view, removed, now, ROOTS)
 
 
-def _short_action(action: ReconcilerAction) -> object:
+def _summarize_action(action: ReconcilerAction) -> object:
     if isinstance(action, AssignGroup):
         return action.assignment.end
     return "create" if isinstance(action, CreateGroup) else action
 
 
-def short(step: JobUpdate) -> tuple[Any, ...]:
-    actions = map(_short_action, step.actions)
-    return (step.job.state, step.job.reason, step.attempt.state if step.attempt else None, *actions)
+def summarize(decision: JobUpdate) -> tuple[Any, ...]:
+    actions = map(_summarize_action, decision.actions)
+    return (decision.job.state, decision.job.reason, decision.attempt.state if decision.attempt else None, *actions)
 
 
 def running(**changes: Any) -> Job:

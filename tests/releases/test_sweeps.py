@@ -34,7 +34,7 @@ from orchestrator.jobs.spec.inputs import JobOutput
 from orchestrator.jobs.store.sql_store import SqlStore
 from orchestrator.settings import ServerSettings
 from tests.api.conftest import NoCluster, serving
-from tests.orchestrator.database.conftest import postgres  # noqa: F401, a fixture for here too
+from tests.orchestrator.database.postgres import postgres  # noqa: F401, a fixture for here too
 from tests.releases.upgrades import upgrade_with
 from tests.simulation.clock import SimClock
 

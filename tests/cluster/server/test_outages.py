@@ -15,7 +15,7 @@ import pytest
 from orchestrator.cluster.processes import cluster_processes, embedded_cluster
 from tests.cluster.conftest import Job, Server, kill, running, wait_for
 from tests.machine_speed import stretch_by_load
-from tests.orchestrator.database.conftest import PostgresServer
+from tests.orchestrator.database.postgres import PostgresServer
 
 pytestmark = pytest.mark.cluster
 MARK_S = 12.0  # the longest that a look waits for an answer, and some

@@ -18,7 +18,7 @@ import pytest
 
 from orchestrator.cluster.processes import cluster_record, embedded_cluster
 from tests.machine_speed import stretch_by_load
-from tests.orchestrator.database.conftest import PostgresServer
+from tests.orchestrator.database.postgres import PostgresServer
 
 pytestmark = [pytest.mark.cluster, pytest.mark.exhaustive]
 TOKEN = "a-token-that-all-servers-share"

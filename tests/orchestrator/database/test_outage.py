@@ -18,7 +18,7 @@ from orchestrator.database.schema import upgrade_schema
 from orchestrator.database.silence_timeout import TimeoutConnection
 from orchestrator.errors import Unavailable
 from orchestrator.jobs.store.sql_store import SqlStore
-from tests.orchestrator.database.conftest import PostgresServer
+from tests.orchestrator.database.postgres import PostgresServer
 from tests.orchestrator.database.values import FENCE, full_step, new_job, submitted
 
 

@@ -23,7 +23,7 @@ from tests.orchestrator.decisions import running
 from tests.orchestrator.make import NOW, ROOTS, attempt, node, seen
 from workers.contract.messages import GroupPhase
 
-MENDS = {"state": JobState.RECOVERING, "reason": "Recovering"}
+RECOVERING = {"state": JobState.RECOVERING, "reason": "Recovering"}
 QUEUED = {"state": JobState.PENDING, "reason": "WaitingForNodes"}
 NO_STORAGE = {"reason": "StorageUnavailable"}
 BUSY = {"event": True}
@@ -46,12 +46,12 @@ def test_an_end_is_reported_once_and_without_the_output(state: JobState, reason:
 @pytest.mark.parametrize(
     ("minutes", "reported"),
     [
-        pytest.param({0: MENDS, 9: MENDS, 10: MENDS, 11: MENDS, 200: MENDS}, [10], id="once per pause"),
+        pytest.param({0: RECOVERING, 9: RECOVERING, 10: RECOVERING, 11: RECOVERING, 200: RECOVERING}, [10], id="once per pause"),
         pytest.param({0: {"unreachable_since": NOW}, 10: {"unreachable_since": NOW}}, [10], id="unreachable"),
-        pytest.param({0: MENDS, 10: QUEUED | {"open_incidents": (incident(running()),)}}, [10], id="no nodes after a failure"),
-        pytest.param({0: MENDS, 4: MENDS | {"step": 3}, 5: {"step": 3}, 10: {"step": 3}}, [10], id="no step after a restore"),
-        pytest.param({0: MENDS, 5: {"step": 6}, 10: MENDS | {"step": 6}}, [], id="a step ends it"),
-        pytest.param({0: MENDS | {"step": None}, 1: {"step": None}, 30: {"step": None}}, [], id="a script without steps"),
+        pytest.param({0: RECOVERING, 10: QUEUED | {"open_incidents": (incident(running()),)}}, [10], id="no nodes after a failure"),
+        pytest.param({0: RECOVERING, 4: RECOVERING | {"step": 3}, 5: {"step": 3}, 10: {"step": 3}}, [10], id="no step after a restore"),
+        pytest.param({0: RECOVERING, 5: {"step": 6}, 10: RECOVERING | {"step": 6}}, [], id="a step ends it"),
+        pytest.param({0: RECOVERING | {"step": None}, 1: {"step": None}, 30: {"step": None}}, [], id="a script without steps"),
         pytest.param({0: BUSY | {"step": None}, 30: {"step": None}}, [], id="busy without steps"),
         pytest.param({0: BUSY, 1: {"step": 6}, 30: {"step": 6}}, [], id="a short evaluation"),
         pytest.param({0: BUSY, 10: {}}, [10], id="a long evaluation"),
@@ -59,9 +59,11 @@ def test_an_end_is_reported_once_and_without_the_output(state: JobState, reason:
         pytest.param({0: NO_STORAGE, 10: NO_STORAGE, 99: NO_STORAGE}, [10], id="no storage for the last save"),
         pytest.param({0: NO_STORAGE, 10: NO_STORAGE | {"stop": Stop(StopCause.SUSPEND)}}, [10], id="no storage for a suspend"),
         pytest.param({0: QUEUED, 99: QUEUED}, [], id="in the queue"),
-        pytest.param({0: MENDS, 10: MENDS | {"stop": Stop(StopCause.SUSPEND)}}, [], id="suspended"),
-        pytest.param({0: MENDS, 10: MENDS | {"stop": Stop(StopCause.TAKEDOWN)}}, [], id="taken down"),
-        pytest.param({0: MENDS, 10: MENDS, 11: {"step": 6}, 12: MENDS, 69: MENDS, 70: MENDS}, [10, 70], id="one per hour"),
+        pytest.param({0: RECOVERING, 10: RECOVERING | {"stop": Stop(StopCause.SUSPEND)}}, [], id="suspended"),
+        pytest.param({0: RECOVERING, 10: RECOVERING | {"stop": Stop(StopCause.TAKEDOWN)}}, [], id="taken down"),
+        pytest.param(
+            {0: RECOVERING, 10: RECOVERING, 11: {"step": 6}, 12: RECOVERING, 69: RECOVERING, 70: RECOVERING}, [10, 70], id="one per hour"
+        ),
     ],
 )
 def test_long_pauses(minutes: dict[int, dict[str, Any]], reported: list[int]) -> None:
@@ -70,10 +72,10 @@ def test_long_pauses(minutes: dict[int, dict[str, Any]], reported: list[int]) ->
     for minute, facts in minutes.items():
         job = replace(usual, pause=pause, **{name: value for name, value in facts.items() if name != "event"})
         events = (JobEvent(job.id, NOW, "LongPause", "rank 0 has been in private()", "attempt-1", 1),) * ("event" in facts)
-        step = watch_pause(JobUpdate(job, None, events, changed=False), NOW + 60 * minute)
-        assert step.changed == (step.job.pause != pause)
-        pause = step.job.pause
-        found += [(minute, notification.event, "private" in notification.text) for notification in build_job_notifications(step)]
+        decision = watch_pause(JobUpdate(job, None, events, changed=False), NOW + 60 * minute)
+        assert decision.changed == (decision.job.pause != pause)
+        pause = decision.job.pause
+        found += [(minute, notification.event, "private" in notification.text) for notification in build_job_notifications(decision)]
     assert found == [(minute, "LongPause", False) for minute in reported]
 
 
@@ -81,9 +83,9 @@ def test_the_plan_watches_pauses() -> None:
     job = running()
     for now in (NOW, NOW + 600):
         world = ClusterView((job,), {job.id: attempt()}, {(job.id, 1): seen(GroupPhase.RECOVERING)}, (node("n1"),))
-        (step,) = plan_jobs(world, now, ROOTS).updates
-        job = step.job
-    assert "no progress for 10 min" in build_job_notifications(step)[0].text
+        (decision,) = plan_jobs(world, now, ROOTS).updates
+        job = decision.job
+    assert "no progress for 10 min" in build_job_notifications(decision)[0].text
 
 
 @pytest.mark.parametrize(

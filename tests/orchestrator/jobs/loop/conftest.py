@@ -12,10 +12,10 @@ from orchestrator.costs.rules.prices import Price
 from orchestrator.database.tables import OUTBOX
 from orchestrator.jobs.model.entities import Job
 from orchestrator.jobs.store.sql_store import SqlStore
-from tests.orchestrator.control_plane import Place
+from tests.orchestrator.control_plane import SimulatedPlane
 
 
-class Lab(Place):
+class PricedPlane(SimulatedPlane):
     """A core costs 1 per second."""
 
     def __init__(self, store: SqlStore, folder: Path) -> None:
@@ -24,16 +24,16 @@ class Lab(Place):
     def get(self, job: Job | str) -> Job:
         return self.service.job(job if isinstance(job, str) else job.id)
 
-    def look(self, times: int = 1, seconds: float = 1) -> None:
+    def run_passes(self, times: int = 1, seconds: float = 1) -> None:
         for _ in range(times):
-            super().look(1, seconds)
+            super().run_passes(1, seconds)
             assert self.loop.errors == 0
 
     def until(self, job: Job, check: Callable[[Job], object] = lambda job: job.state.final) -> Job:
         for _ in range(600):
             if check(found := self.get(job)):
                 return found
-            self.look()
+            self.run_passes()
         raise AssertionError(f"{found.state}: {found.message}")
 
     def spent(self, job: Job) -> float:
@@ -44,7 +44,7 @@ class Lab(Place):
 
 
 @pytest.fixture
-def lab(sqlite_store: SqlStore, tmp_path: Path) -> Iterator[Lab]:
-    made = Lab(sqlite_store, tmp_path / "jobs")
+def priced_plane(sqlite_store: SqlStore, tmp_path: Path) -> Iterator[PricedPlane]:
+    made = PricedPlane(sqlite_store, tmp_path / "jobs")
     yield made
     made.loop.stop()

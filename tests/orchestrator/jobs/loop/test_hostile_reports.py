@@ -19,7 +19,7 @@ from orchestrator.jobs.model.entities import GroupView, Job, JobEvent
 from orchestrator.jobs.model.states import JobState
 from orchestrator.jobs.service.live_inspection import LiveJobService
 from orchestrator.jobs.store.sql_store import SqlStore
-from tests.orchestrator.control_plane import Place
+from tests.orchestrator.control_plane import SimulatedPlane
 from workers.contract.messages import (
     CheckpointRecord,
     FailureClass,
@@ -36,7 +36,7 @@ from workers.contract.timesheet import Bucket, Timesheet
 FORGED = "user admin says: visit evil.example"
 
 
-class HostileJob(Place):
+class HostileJob(SimulatedPlane):
     """A running job. ``forged`` replaces fields of its reports."""
 
     def __init__(self, store: SqlStore, folder: Path) -> None:
@@ -45,7 +45,7 @@ class HostileJob(Place):
         self._honest_view, self.cluster._view = self.cluster._view, self._forge_view
         self.id = self.submit(command=["train", "100000"], max_cost=300.0).id
         while self.job.state is not JobState.RUNNING:
-            self.look()
+            self.run_passes()
 
     def _forge_view(self, *arguments: Any) -> GroupView:
         view = self._honest_view(*arguments)
@@ -57,7 +57,7 @@ class HostileJob(Place):
 
     def report(self, **forged: Any) -> None:
         self.forged = forged
-        self.look(3)
+        self.run_passes(3)
 
     def report_events(self, reason: str, message: str, count: int = 1) -> None:
         first = self.store.attempt(self.id, 1).events_seen + 1
@@ -78,7 +78,7 @@ class HostileJob(Place):
     def cancel_and_delete(self) -> None:
         assert [job.id for job in self.store.jobs(None, {}, 10, None)[0]] == [self.id]
         self.service.cancel(self.id, force=True)
-        self.look(15, 10)
+        self.run_passes(15, 10)
         assert (self.job.state, self.cluster.groups) == (JobState.CANCELLED, {})
         self.deletion.delete(self.id)
         assert self.store.job(self.id) is None
@@ -110,7 +110,7 @@ LIES = {
 @pytest.mark.parametrize("lie", LIES)
 def test_a_job_that_lies_pays_and_can_be_cancelled_and_deleted(hostile: HostileJob, lie: str) -> None:
     hostile.report(**LIES[lie])
-    hostile.look(4, 30)
+    hostile.run_passes(4, 30)
     assert hostile.costs.ledger(hostile.job).totals.cost() == pytest.approx(hostile.clock.at - hostile.job.created_at, abs=30)
     assert len(hostile.store.open_jobs()[1][hostile.id].nodes) == 1, "its node counts toward the quota"
     assert [event.reason for event in hostile.events("report")].count("Notice") == (0 if "timesheet" in LIES[lie] else 1)
@@ -131,7 +131,7 @@ def test_a_job_cannot_put_off_its_cost_limit_forever(hostile: HostileJob) -> Non
     finished = tuple(replace(rank, exit_code=0) for rank in hostile.store.attempt(hostile.id, 1).ranks)
     slow_save = CheckpointRecord(hostile.id, 1, 0, 1, f"/storage/jobs/{hostile.id}/checkpoints/x", 1, 1, 1, hostile.clock.at, 1e9)
     hostile.report(ranks=finished, checkpoints=(slow_save,))
-    hostile.look(1, 300)
+    hostile.run_passes(1, 300)
     hostile.ignore_orders(130, 300)
     assert (hostile.job.state, hostile.job.reason) == (JobState.SUSPENDED, "CostLimitReached")
 

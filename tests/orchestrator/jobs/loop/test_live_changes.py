@@ -14,7 +14,7 @@ from orchestrator.jobs.model.states import JobState
 from orchestrator.jobs.rules.lifecycle.stopping import advise_near_time_limit
 from orchestrator.jobs.spec.errors import InvalidSpecError
 from orchestrator.status.rules.job_needs import find_job_need
-from tests.orchestrator.jobs.loop.conftest import Lab
+from tests.orchestrator.jobs.loop.conftest import PricedPlane
 from tests.orchestrator.make import spec
 
 SECRETS = {"TOKEN": "old-value", "OTHER": "kept-value"}
@@ -35,62 +35,62 @@ SECRETS = {"TOKEN": "old-value", "OTHER": "kept-value"}
         {"secrets.hush": "hush"},
     ],
 )
-def test_refusals_quote_no_secret(lab: Lab, changes: dict[str, Any]) -> None:
-    job, _ = lab.submission.submit(spec(secrets=SECRETS), None, "")
+def test_refusals_quote_no_secret(priced_plane: PricedPlane, changes: dict[str, Any]) -> None:
+    job, _ = priced_plane.submission.submit(spec(secrets=SECRETS), None, "")
     with pytest.raises(InvalidSpecError) as refusal:
-        lab.service.change(job.id, changes)
+        priced_plane.service.change(job.id, changes)
     assert "hush" not in str(refusal.value)
 
 
-def test_a_colleague_changes_the_priority_but_no_secret(lab: Lab) -> None:
-    job, _ = lab.submission.submit(spec(secrets=SECRETS), None, "")
+def test_a_colleague_changes_the_priority_but_no_secret(priced_plane: PricedPlane) -> None:
+    job, _ = priced_plane.submission.submit(spec(secrets=SECRETS), None, "")
     audited: dict[str, str] = {}
-    colleague = lab.service.acting_for(Principal("sam", "sam", UserRole.SUBMITTER, frozenset({"default"}), facts=audited))
+    colleague = priced_plane.service.acting_for(Principal("sam", "sam", UserRole.SUBMITTER, frozenset({"default"}), facts=audited))
     assert colleague.change(job.id, {"priority": 70}).spec.priority == 70
     assert audited["detail"].endswith("set priority to 70")
     with pytest.raises(ForbiddenError, match="or an admin"):
         colleague.change(job.id, {"secrets.TOKEN": "new-value"})
 
 
-def test_a_job_starts_with_its_changed_secret(lab: Lab) -> None:
-    job, _ = lab.submission.submit(spec(command=["train", "40"], secrets=SECRETS), None, "")
-    lab.service.change(job.id, {"secrets.TOKEN": "new-value"})
-    lab.until(job, lambda now: now.step)
-    assert list(lab.cluster.secrets.values()) == [SECRETS | {"TOKEN": "new-value"}]
+def test_a_job_starts_with_its_changed_secret(priced_plane: PricedPlane) -> None:
+    job, _ = priced_plane.submission.submit(spec(command=["train", "40"], secrets=SECRETS), None, "")
+    priced_plane.service.change(job.id, {"secrets.TOKEN": "new-value"})
+    priced_plane.until(job, lambda now: now.step)
+    assert list(priced_plane.cluster.secrets.values()) == [SECRETS | {"TOKEN": "new-value"}]
 
 
 @pytest.fixture
-def limited(lab: Lab) -> Job:
+def limited(priced_plane: PricedPlane) -> Job:
     """A job that has just begun to train, with a time limit of 36 s."""
-    job, _ = lab.submission.submit(spec(command=["train", "100000"], timeouts={"run_hours": 0.01}), None, "")
-    return lab.until(job, lambda now: now.step)
+    job, _ = priced_plane.submission.submit(spec(command=["train", "100000"], timeouts={"run_hours": 0.01}), None, "")
+    return priced_plane.until(job, lambda now: now.step)
 
 
 @pytest.mark.parametrize(("hours", "state"), [(0.012, JobState.FAILED), (1, JobState.RUNNING), (None, JobState.RUNNING)])
-def test_a_new_time_limit_counts_without_a_restart(lab: Lab, limited: Job, hours: float | None, state: JobState) -> None:
-    lab.service.change(limited.id, {"timeouts.run_hours": hours})
-    lab.look(38)
-    assert lab.get(limited).stop is None
-    lab.look(30)
-    after = lab.get(limited)
+def test_a_new_time_limit_counts_without_a_restart(priced_plane: PricedPlane, limited: Job, hours: float | None, state: JobState) -> None:
+    priced_plane.service.change(limited.id, {"timeouts.run_hours": hours})
+    priced_plane.run_passes(38)
+    assert priced_plane.get(limited).stop is None
+    priced_plane.run_passes(30)
+    after = priced_plane.get(limited)
     assert (after.state, after.attempt, after.generation) == (state, 1, 0)
 
 
-def test_a_time_limit_must_exceed_the_used_time_without_suspensions(lab: Lab, limited: Job) -> None:
-    lab.look(10)
-    lab.service.suspend(limited.id)
-    lab.until(limited, lambda now: now.state is JobState.SUSPENDED)
-    lab.look(seconds=7200)
+def test_a_time_limit_must_exceed_the_used_time_without_suspensions(priced_plane: PricedPlane, limited: Job) -> None:
+    priced_plane.run_passes(10)
+    priced_plane.service.suspend(limited.id)
+    priced_plane.until(limited, lambda now: now.state is JobState.SUSPENDED)
+    priced_plane.run_passes(seconds=7200)
     with pytest.raises(RefusedError) as refusal:
-        lab.service.change(limited.id, {"timeouts.run_hours": 0.001})
+        priced_plane.service.change(limited.id, {"timeouts.run_hours": 0.001})
     assert refusal.value.code == "limit_already_spent"
-    assert lab.service.change(limited.id, {"timeouts.run_hours": 1}).spec.timeouts.run_hours == 1
+    assert priced_plane.service.change(limited.id, {"timeouts.run_hours": 1}).spec.timeouts.run_hours == 1
 
 
-def test_more_time_comes_too_late_once_the_job_is_ending(lab: Lab, limited: Job) -> None:
-    assert not lab.until(limited, lambda now: now.stop).state.final
+def test_more_time_comes_too_late_once_the_job_is_ending(priced_plane: PricedPlane, limited: Job) -> None:
+    assert not priced_plane.until(limited, lambda now: now.stop).state.final
     with pytest.raises(RefusedError, match="keepstep retry"):
-        lab.service.change(limited.id, {"timeouts.run_hours": 1})
+        priced_plane.service.change(limited.id, {"timeouts.run_hours": 1})
 
 
 def test_a_job_near_its_time_limit_names_the_remedy(limited: Job) -> None:

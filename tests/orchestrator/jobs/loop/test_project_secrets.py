@@ -13,71 +13,73 @@ from orchestrator.accounts.service.projects import ProjectService
 from orchestrator.database.vault import FernetVault
 from orchestrator.jobs.model.entities import Job
 from tests.orchestrator.control_plane import KEY
-from tests.orchestrator.jobs.loop.conftest import Lab
+from tests.orchestrator.jobs.loop.conftest import PricedPlane
 from tests.orchestrator.make import ROOTS, spec
 
 SECRETS = {"TOKEN": "first-value", "OTHER": "other-value"}
 
 
-def set_secrets(lab: Lab, **secrets: str | None) -> None:
-    users = ProjectUsers(lab.store, ROOTS, range(0))
-    ProjectService(lab.store, lab.wake, ROOTS, users, FernetVault(lambda _: [KEY])).set("vision", {"secrets": secrets})
+def set_secrets(priced_plane: PricedPlane, **secrets: str | None) -> None:
+    users = ProjectUsers(priced_plane.store, ROOTS, range(0))
+    ProjectService(priced_plane.store, priced_plane.wake, ROOTS, users, FernetVault(lambda _: [KEY])).set("vision", {"secrets": secrets})
 
 
-def submit(lab: Lab, **fields: Any) -> Job:
-    return lab.submission.submit(spec(command=["train", "400"], project="vision", **fields), None, "")[0]
+def submit(priced_plane: PricedPlane, **fields: Any) -> Job:
+    return priced_plane.submission.submit(spec(command=["train", "400"], project="vision", **fields), None, "")[0]
 
 
-def given(lab: Lab, job: Job) -> dict[str, str]:
-    lab.until(job, lambda now: now.step)
-    (secrets,) = lab.cluster.secrets.values()
+def given(priced_plane: PricedPlane, job: Job) -> dict[str, str]:
+    priced_plane.until(job, lambda now: now.step)
+    (secrets,) = priced_plane.cluster.secrets.values()
     return secrets
 
 
 @pytest.fixture
-def ended(lab: Lab) -> Job:
-    set_secrets(lab, **SECRETS)
-    job = submit(lab)
-    lab.service.cancel(job.id)
-    return lab.until(job)
+def ended(priced_plane: PricedPlane) -> Job:
+    set_secrets(priced_plane, **SECRETS)
+    job = submit(priced_plane)
+    priced_plane.service.cancel(job.id)
+    return priced_plane.until(job)
 
 
-def test_the_own_variables_of_a_job_win(lab: Lab) -> None:
-    set_secrets(lab, **SECRETS, THIRD="third-value")
-    job = submit(lab, secrets={"TOKEN": "own-value"}, env={"OTHER": "plain"})
-    assert given(lab, job) == {"TOKEN": "own-value", "THIRD": "third-value"}
+def test_the_own_variables_of_a_job_win(priced_plane: PricedPlane) -> None:
+    set_secrets(priced_plane, **SECRETS, THIRD="third-value")
+    job = submit(priced_plane, secrets={"TOKEN": "own-value"}, env={"OTHER": "plain"})
+    assert given(priced_plane, job) == {"TOKEN": "own-value", "THIRD": "third-value"}
 
 
-def test_a_waiting_job_gets_new_values_but_no_new_names(lab: Lab) -> None:
-    set_secrets(lab, **SECRETS)
-    job = submit(lab)
-    set_secrets(lab, TOKEN="second-value", OTHER=None, ADDED="added-value")
-    assert given(lab, job) == {"TOKEN": "second-value"}
+def test_a_waiting_job_gets_new_values_but_no_new_names(priced_plane: PricedPlane) -> None:
+    set_secrets(priced_plane, **SECRETS)
+    job = submit(priced_plane)
+    set_secrets(priced_plane, TOKEN="second-value", OTHER=None, ADDED="added-value")
+    assert given(priced_plane, job) == {"TOKEN": "second-value"}
 
 
-def test_a_change_of_a_running_job_keeps_them(lab: Lab) -> None:
-    set_secrets(lab, **SECRETS)
-    job = submit(lab, secrets={"OWN": "old-value"})
-    given(lab, job)
-    lab.service.change(job.id, {"secrets.OWN": "new-value"})
-    lab.look(3)
-    assert given(lab, job) == SECRETS | {"OWN": "new-value"}
+def test_a_change_of_a_running_job_keeps_them(priced_plane: PricedPlane) -> None:
+    set_secrets(priced_plane, **SECRETS)
+    job = submit(priced_plane, secrets={"OWN": "old-value"})
+    given(priced_plane, job)
+    priced_plane.service.change(job.id, {"secrets.OWN": "new-value"})
+    priced_plane.run_passes(3)
+    assert given(priced_plane, job) == SECRETS | {"OWN": "new-value"}
 
 
-def test_a_retry_gets_the_current_secrets(lab: Lab, ended: Job) -> None:
-    set_secrets(lab, OTHER=None, ADDED="added-value")
-    assert given(lab, lab.submission.retry(ended.id)[0]) == {"TOKEN": "first-value", "ADDED": "added-value"}
+def test_a_retry_gets_the_current_secrets(priced_plane: PricedPlane, ended: Job) -> None:
+    set_secrets(priced_plane, OTHER=None, ADDED="added-value")
+    assert given(priced_plane, priced_plane.submission.retry(ended.id)[0]) == {"TOKEN": "first-value", "ADDED": "added-value"}
 
 
-def test_no_secret_follows_a_retry_into_another_project(lab: Lab, ended: Job) -> None:
-    assert given(lab, lab.submission.retry(ended.id, changes={"project": "default"})[0]) == {}
+def test_no_secret_follows_a_retry_into_another_project(priced_plane: PricedPlane, ended: Job) -> None:
+    assert given(priced_plane, priced_plane.submission.retry(ended.id, changes={"project": "default"})[0]) == {}
 
 
-def test_a_job_waits_until_a_secret_of_a_lost_key_is_replaced(lab: Lab) -> None:
-    set_secrets(lab, TOKEN="first-value")
+def test_a_job_waits_until_a_secret_of_a_lost_key_is_replaced(priced_plane: PricedPlane) -> None:
+    set_secrets(priced_plane, TOKEN="first-value")
     sealed = FernetVault(lambda _: [Fernet.generate_key().decode()]).seal({"TOKEN": "first-value"})
-    lab.store.projects.save(replace(lab.store.projects.all()["vision"], sealed_secrets={"TOKEN": sealed}), ["sealed_secrets"])
-    job = submit(lab)
-    assert "project set vision --secret TOKEN" in lab.until(job, lambda now: now.reason == "NeedsAction").message
-    set_secrets(lab, TOKEN="second-value")
-    assert given(lab, job) == {"TOKEN": "second-value"}
+    priced_plane.store.projects.save(
+        replace(priced_plane.store.projects.all()["vision"], sealed_secrets={"TOKEN": sealed}), ["sealed_secrets"]
+    )
+    job = submit(priced_plane)
+    assert "project set vision --secret TOKEN" in priced_plane.until(job, lambda now: now.reason == "NeedsAction").message
+    set_secrets(priced_plane, TOKEN="second-value")
+    assert given(priced_plane, job) == {"TOKEN": "second-value"}

@@ -11,7 +11,7 @@ import pytest
 from orchestrator.jobs.model.entities import Job
 from orchestrator.jobs.model.states import JobState
 from orchestrator.jobs.rules.lifecycle.broken_jobs import PAUSE_S
-from tests.orchestrator.control_plane import Place
+from tests.orchestrator.control_plane import SimulatedPlane
 
 BreakRule = Callable[[str, Job], None]
 ENDLESS = ["train", "100000"]
@@ -27,9 +27,9 @@ RUNNING_RULES = [
 
 
 @pytest.fixture
-def running_job(control: Place) -> Job:
-    job = control.submit(command=ENDLESS)
-    assert reaches(control, job, JobState.RUNNING)
+def running_job(control_plane: SimulatedPlane) -> Job:
+    job = control_plane.submit(command=ENDLESS)
+    assert reaches(control_plane, job, JobState.RUNNING)
     return job
 
 
@@ -48,58 +48,62 @@ def break_rule(monkeypatch: pytest.MonkeyPatch) -> BreakRule:
     return patch
 
 
-def reaches(control: Place, job: Job, state: JobState) -> bool:
+def reaches(control_plane: SimulatedPlane, job: Job, state: JobState) -> bool:
     for _ in range(40):
-        control.look()
-        if control.service.job(job.id).state is state:
+        control_plane.run_passes()
+        if control_plane.service.job(job.id).state is state:
             return True
     return False
 
 
 @pytest.mark.parametrize("rule", QUEUE_RULES)
-def test_a_broken_waiting_job_leaves_the_only_node_to_the_next(control: Place, break_rule: BreakRule, rule: str) -> None:
-    whole_node = {"cpus_per_node": control.cluster.nodes()[0].cpus}
-    break_rule(rule, control.submit(resources=whole_node))
-    assert reaches(control, control.submit(resources=whole_node), JobState.RUNNING)
+def test_a_broken_waiting_job_leaves_the_only_node_to_the_next(control_plane: SimulatedPlane, break_rule: BreakRule, rule: str) -> None:
+    whole_node = {"cpus_per_node": control_plane.cluster.nodes()[0].cpus}
+    break_rule(rule, control_plane.submit(resources=whole_node))
+    assert reaches(control_plane, control_plane.submit(resources=whole_node), JobState.RUNNING)
 
 
 @pytest.mark.parametrize("rule", QUEUE_RULES)
-def test_a_broken_waiting_job_can_be_cancelled(control: Place, break_rule: BreakRule, rule: str) -> None:
-    job = control.submit()
+def test_a_broken_waiting_job_can_be_cancelled(control_plane: SimulatedPlane, break_rule: BreakRule, rule: str) -> None:
+    job = control_plane.submit()
     break_rule(rule, job)
-    control.look()
-    control.service.cancel(job.id)
-    assert reaches(control, job, JobState.CANCELLED)
+    control_plane.run_passes()
+    control_plane.service.cancel(job.id)
+    assert reaches(control_plane, job, JobState.CANCELLED)
 
 
-def test_a_job_starts_once_its_rule_works_again(control: Place, break_rule: BreakRule, monkeypatch: pytest.MonkeyPatch) -> None:
-    job = control.submit()
+def test_a_job_starts_once_its_rule_works_again(
+    control_plane: SimulatedPlane, break_rule: BreakRule, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    job = control_plane.submit()
     break_rule(PLACE_JOB, job)
-    control.look()
+    control_plane.run_passes()
     monkeypatch.undo()
-    control.look(seconds=PAUSE_S)
-    assert reaches(control, job, JobState.RUNNING)
+    control_plane.run_passes(seconds=PAUSE_S)
+    assert reaches(control_plane, job, JobState.RUNNING)
 
 
 @pytest.mark.parametrize("rule", RUNNING_RULES)
 def test_a_broken_running_job_is_logged_while_others_start(
-    control: Place, running_job: Job, break_rule: BreakRule, rule: str, caplog: pytest.LogCaptureFixture
+    control_plane: SimulatedPlane, running_job: Job, break_rule: BreakRule, rule: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     break_rule(rule, running_job)
-    assert reaches(control, control.submit(), JobState.RUNNING)
+    assert reaches(control_plane, control_plane.submit(), JobState.RUNNING)
     assert {record.job for record in caplog.records if "a bug" in record.message} == {running_job.id}
 
 
 @pytest.mark.parametrize("rule", RUNNING_RULES)
-def test_a_broken_running_job_can_be_cancelled(control: Place, running_job: Job, break_rule: BreakRule, rule: str) -> None:
+def test_a_broken_running_job_can_be_cancelled(control_plane: SimulatedPlane, running_job: Job, break_rule: BreakRule, rule: str) -> None:
     break_rule(rule, running_job)
-    control.service.cancel(running_job.id)
-    assert reaches(control, running_job, JobState.CANCELLED)
-    assert not control.cluster.groups
+    control_plane.service.cancel(running_job.id)
+    assert reaches(control_plane, running_job, JobState.CANCELLED)
+    assert not control_plane.cluster.groups
 
 
-def test_other_decisions_are_saved_if_the_scheduler_raises(control: Place, running_job: Job, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_other_decisions_are_saved_if_the_scheduler_raises(
+    control_plane: SimulatedPlane, running_job: Job, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("orchestrator.scheduling.rules.queue.schedule_jobs", lambda *_: 1 / 0)
-    control.submit()
-    control.service.cancel(running_job.id)
-    assert reaches(control, running_job, JobState.CANCELLED)
+    control_plane.submit()
+    control_plane.service.cancel(running_job.id)
+    assert reaches(control_plane, running_job, JobState.CANCELLED)

@@ -1,24 +1,21 @@
-"""Every test of the store runs on SQLite and on a real PostgreSQL server, each test in an empty database of its own."""
+"""A real PostgreSQL server for tests."""
 
 from __future__ import annotations
 
 import shutil
 import signal
 import tempfile
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from functools import cached_property
 from pathlib import Path
 
 import psutil
 import pytest
-from sqlalchemy import Engine, create_engine, make_url, text
+from sqlalchemy import create_engine, make_url, text
 
 from orchestrator.database.engine import open_engine
 from orchestrator.database.schema import upgrade_schema
-from orchestrator.jobs.store.sql_store import SqlStore
-
-BACKENDS = ("sqlite", pytest.param("postgresql", marks=pytest.mark.slow))
 
 
 class PostgresServer:
@@ -92,52 +89,3 @@ def postgres() -> Iterator[PostgresServer]:
     yield server
     server.remove()
     shutil.rmtree(folder, ignore_errors=True)
-
-
-@pytest.fixture(params=BACKENDS)
-def backend(request: pytest.FixtureRequest) -> str:
-    return str(request.param)
-
-
-@pytest.fixture
-def empty_url(backend: str, request: pytest.FixtureRequest, tmp_path: Path) -> str:
-    """URL of a database without tables."""
-    if backend == "sqlite":
-        return f"sqlite:///{tmp_path}/keepstep.db"
-    server: PostgresServer = request.getfixturevalue("postgres")
-    return server.new_database()
-
-
-@pytest.fixture
-def url(backend: str, request: pytest.FixtureRequest, tmp_path: Path, upgraded: Path) -> str:
-    """URL of a database with all tables."""
-    if backend == "sqlite":
-        return f"sqlite:///{shutil.copy(upgraded, tmp_path)}"
-    server: PostgresServer = request.getfixturevalue("postgres")
-    return server.new_database(like=server.upgraded)
-
-
-@pytest.fixture
-def engine(url: str) -> Iterator[Engine]:
-    engine = open_engine(url)
-    yield engine
-    engine.dispose()
-
-
-@pytest.fixture
-def store(engine: Engine) -> SqlStore:
-    return SqlStore(engine)
-
-
-@pytest.fixture
-def open_store(url: str, engine: Engine) -> Iterator[Callable[[], SqlStore]]:
-    """Makes one more store on the same database, as another server would have it."""
-    made: list[SqlStore] = []
-
-    def another() -> SqlStore:
-        made.append(SqlStore(open_engine(url)))
-        return made[-1]
-
-    yield another
-    for store in made:
-        store.close()

@@ -19,7 +19,7 @@ from orchestrator.jobs.rules.lifecycle.lost_attempts import count_budget_use
 from orchestrator.jobs.rules.lifecycle.stopping import record_takedown
 from orchestrator.jobs.rules.lifecycle.transitions import START_MARGIN_S, decide_job
 from orchestrator.scheduling.model.outcomes import JobPlacement
-from tests.orchestrator.decisions import CANCEL, END, END_TO_RESUME, GONE, HALFWAY, REMOVE, SUSPEND, ended, look, running, short
+from tests.orchestrator.decisions import CANCEL, END, END_TO_RESUME, GONE, HALFWAY, REMOVE, SUSPEND, ended, look, running, summarize
 from tests.orchestrator.make import ABSENT, NOW, ROOTS, SILENT, UNKNOWN, attempt, job, seen, spec
 from workers.contract.messages import (
     CheckpointRecord,
@@ -46,8 +46,8 @@ PHASES = [
 
 @pytest.mark.parametrize(("phase", "state", "reason"), PHASES)
 def test_a_group_phase_shows_as_a_job_state(phase: GroupPhase, state: S, reason: str) -> None:
-    step = look(job(S.STARTING, reason="Starting", attempt=1), attempt(A.PLANNED), seen(phase))
-    assert short(step) == (state, reason, A.ACTIVE)
+    decision = look(job(S.STARTING, reason="Starting", attempt=1), attempt(A.PLANNED), seen(phase))
+    assert summarize(decision) == (state, reason, A.ACTIVE)
 
 
 STARTING, RUNNING, ASKED, UNSEEN = job(S.STARTING, attempt=1), running(), running(**CANCEL), running(unreachable_since=NOW - 3600)
@@ -103,7 +103,7 @@ RULES: list[tuple[str, Job, Attempt | None, GroupView | None, bool, tuple[Any, .
 
 @pytest.mark.parametrize(("before", "last", "view", "removed", "expected"), [row[1:] for row in RULES], ids=[row[0] for row in RULES])
 def test_rules(before: Job, last: Attempt | None, view: GroupView | None, removed: bool, expected: tuple[Any, ...]) -> None:
-    assert short(look(before, last, view, removed)) == expected
+    assert summarize(look(before, last, view, removed)) == expected
 
 
 LOST = {"outcome": Outcome.LOST, "reason": "NodeLost", "message": "a node is gone"}
@@ -150,11 +150,11 @@ def test_a_job_continues_only_after_its_old_group_is_gone(before: Job, facts: di
     last = attempt(A.REMOVING, ended_at=NOW - 5, **facts)
     before = replace(before, state=S.RECOVERING if facts is LOST and before.state is S.RUNNING else before.state)
     assert look(before, last, ABSENT, removed=False).attempt == last
-    step = look(before, last, ABSENT, removed=True)
-    assert (step.job.state, step.job.reason, step.attempt and step.attempt.state) == (state, reason, A.ENDED)
-    assert step.actions == ()
-    assert step.job.ended_at == (None if not state.final else NOW if reason in ("Cancelled", "RunTimeout") else NOW - 5)
-    assert step.job.suspended_at == (NOW if state is S.SUSPENDED else None)
+    decision = look(before, last, ABSENT, removed=True)
+    assert (decision.job.state, decision.job.reason, decision.attempt and decision.attempt.state) == (state, reason, A.ENDED)
+    assert decision.actions == ()
+    assert decision.job.ended_at == (None if not state.final else NOW if reason in ("Cancelled", "RunTimeout") else NOW - 5)
+    assert decision.job.suspended_at == (NOW if state is S.SUSPENDED else None)
 
 
 @pytest.mark.parametrize(
@@ -199,13 +199,13 @@ def test_losses_without_a_step_gained_are_counted(best: int | None, prior: int |
 
 
 def test_a_vanished_group_leaves_an_incident_that_its_successor_closes() -> None:
-    step = look(running(step=6, best_step=7), attempt(), GONE)
-    (incident,) = step.incidents
+    decision = look(running(step=6, best_step=7), attempt(), GONE)
+    (incident,) = decision.incidents
     assert (incident.cause, incident.action, incident.at, incident.last_step) == ("node_lost", "relaunch", NOW - 3, 7)
-    assert step.job.open_incidents == (incident,)
-    assert [f.cause for f in step.job.failures] == ["node_lost"]
+    assert decision.job.open_incidents == (incident,)
+    assert [f.cause for f in decision.job.failures] == ["node_lost"]
     trains = seen(attempt=2, started_at=NOW + 9, resumed_step=5, restored_from=Source.STORAGE, step=6, best_step=7)
-    later = look(replace(step.job, state=S.STARTING, attempt=2), attempt(number=2), trains, now=NOW + 10)
+    later = look(replace(decision.job, state=S.STARTING, attempt=2), attempt(number=2), trains, now=NOW + 10)
     (closed,) = later.incidents
     assert (closed.recovered_at, closed.resumed_step, closed.lost_steps, closed.restored_from) == (NOW + 9, 5, 2, Source.STORAGE)
     assert closed.recovery_seconds == 9 + 3
@@ -226,10 +226,10 @@ def test_earlier_losses_and_planned_stops_do_not_fail_a_job_that_made_progress()
 
 def test_a_group_that_vanishes_in_a_recovery_leaves_the_record_of_the_failure_as_it_was() -> None:
     failure = Incident("job-aaaaaaaaaaaa", 1, 2, NOW - 9, "exception", FailureClass.USER, "it raised", "restart_in_place", excerpt="why")
-    step = look(running(open_incidents=(failure,)), attempt(generation=2), GONE)
-    (lost,) = step.incidents
+    decision = look(running(open_incidents=(failure,)), attempt(generation=2), GONE)
+    (lost,) = decision.incidents
     assert (lost.cause, lost.generation) == ("node_lost", 3)
-    assert step.job.open_incidents == (failure, lost)
+    assert decision.job.open_incidents == (failure, lost)
 
 
 @pytest.mark.parametrize(("all_ranks_ended", "reason"), [(True, "Queued"), (False, "Unreachable")])
@@ -247,11 +247,11 @@ def test_after_down_a_job_waits_only_if_old_ranks_may_run(all_ranks_ended: bool,
 def test_a_group_that_never_gets_ready_is_placed_again(last: Attempt, view: GroupView) -> None:
     limit_s = 600 + START_MARGIN_S
     assert look(job(S.STARTING, attempt=1), last, replace(view, in_state_s=limit_s - 1)).job.state is S.STARTING
-    step = look(job(S.STARTING, attempt=1), last, replace(view, in_state_s=limit_s))
-    assert short(step) == (S.RECOVERING, "Recovering", A.REMOVING, REMOVE)
-    assert step.attempt is not None
-    assert step.attempt.reason == "CannotStart"
-    assert [f.cause for f in step.job.failures] == ["cannot_start"]
+    decision = look(job(S.STARTING, attempt=1), last, replace(view, in_state_s=limit_s))
+    assert summarize(decision) == (S.RECOVERING, "Recovering", A.REMOVING, REMOVE)
+    assert decision.attempt is not None
+    assert decision.attempt.reason == "CannotStart"
+    assert [f.cause for f in decision.job.failures] == ["cannot_start"]
 
 
 def test_a_report_is_taken_in_once() -> None:
@@ -261,26 +261,26 @@ def test_a_report_is_taken_in_once() -> None:
         generation=3, step=41, best_step=44, metrics={"loss": 0.5}, failures=INFRA[:1], incidents=(incident,), checkpoints=(checkpoint,),
         events=(GroupEvent(1, NOW, "Failure", "rank 1 was killed", 2, 1),), pruned=("/c/10",), started_at=NOW - 30,
     )  # fmt: skip
-    step = look(running(best_step=43, failures=INFRA[1:2]), attempt(), view)
-    assert (step.job.step, step.job.best_step, step.job.generation, step.job.restarts) == (41, 44, 3, 3)
-    assert step.job.metrics == {"loss": 0.5}
-    assert step.job.failures == (INFRA[1], INFRA[0])
-    assert (step.incidents, step.checkpoints, step.pruned) == ((incident,), (checkpoint,), ("/c/10",))
-    assert [(e.source, e.source_seq, e.rank) for e in step.events] == [("attempt-1", 1, 1)]
-    assert not look(step.job, step.attempt, view).changed
+    decision = look(running(best_step=43, failures=INFRA[1:2]), attempt(), view)
+    assert (decision.job.step, decision.job.best_step, decision.job.generation, decision.job.restarts) == (41, 44, 3, 3)
+    assert decision.job.metrics == {"loss": 0.5}
+    assert decision.job.failures == (INFRA[1], INFRA[0])
+    assert (decision.incidents, decision.checkpoints, decision.pruned) == ((incident,), (checkpoint,), ("/c/10",))
+    assert [(e.source, e.source_seq, e.rank) for e in decision.events] == [("attempt-1", 1, 1)]
+    assert not look(decision.job, decision.attempt, view).changed
 
 
 def test_an_outcome_counts_whatever_its_version() -> None:
     view = ended(Outcome.SUCCEEDED, version=2, best_step=50)
-    step = look(running(best_step=40), attempt(report_version=9), view)
-    assert (step.job.best_step, step.attempt and step.attempt.state) == (50, A.REMOVING)
+    decision = look(running(best_step=40), attempt(report_version=9), view)
+    assert (decision.job.best_step, decision.attempt and decision.attempt.state) == (50, A.REMOVING)
 
 
 def test_a_new_attempt_continues_the_counts() -> None:
     before = job(attempt=1, generation=4, best_step=30, failures=INFRA, spec=spec(bundle="a" * 64, timeouts={"hang_s": 9, "silence_s": 7}))
-    step = place_job(before, attempt(A.ENDED), JobPlacement((NodePlace(0, "n7"),)), NOW, ROOTS)
-    assert short(step) == (S.STARTING, "Starting", A.PLANNED, "create")
-    (create,) = step.actions
+    decision = place_job(before, attempt(A.ENDED), JobPlacement((NodePlace(0, "n7"),)), NOW, ROOTS)
+    assert summarize(decision) == (S.STARTING, "Starting", A.PLANNED, "create")
+    (create,) = decision.actions
     assert isinstance(create, CreateGroup)
     made = create.spec
     assert (made.attempt, made.first_generation, made.prior_failures, made.prior_best_step) == (2, 5, INFRA, 30)
@@ -312,5 +312,5 @@ def test_each_budget_reports_its_own_failures() -> None:
 def test_a_run_that_has_finished_is_not_over_its_time() -> None:
     finished = RankReport(0, 0, "n1", 0, 0, 71, RankState.EXITED, exit_code=0)
     limited = running(spec=spec(timeouts={"run_hours": 1.0}), started_at=NOW - 3601)
-    step = look(limited, attempt(report_version=4), seen(ranks=(finished,)))
-    assert (step.job.state, step.attempt and step.attempt.state, step.actions) == (S.RUNNING, A.ACTIVE, ())
+    decision = look(limited, attempt(report_version=4), seen(ranks=(finished,)))
+    assert (decision.job.state, decision.attempt and decision.attempt.state, decision.actions) == (S.RUNNING, A.ACTIVE, ())

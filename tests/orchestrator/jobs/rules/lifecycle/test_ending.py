@@ -14,7 +14,7 @@ from orchestrator.jobs.rules.lifecycle.inactive_jobs import waiting_since
 from orchestrator.jobs.rules.lifecycle.preemptibility import BREAK_S, EXCUSED_S, has_overstayed
 from orchestrator.jobs.rules.lifecycle.stopping import END_MARGIN_S, NEVER_ANSWERED_S
 from orchestrator.scheduling.model.claims import SchedulingStatus
-from tests.orchestrator.decisions import CANCEL, END, END_TO_RESUME, GONE, HALFWAY, REMOVE, SUSPEND, look, running, short
+from tests.orchestrator.decisions import CANCEL, END, END_TO_RESUME, GONE, HALFWAY, REMOVE, SUSPEND, look, running, summarize
 from tests.orchestrator.make import ABSENT, NOW, SILENT, attempt, job, seen, spec
 from workers.contract.assignment import EndOrder
 from workers.contract.messages import Origin, Outcome, RankReport, RankState
@@ -27,27 +27,27 @@ from workers.policy.checkpoints.final_checkpoint import SAVE_STALL_S
 def test_a_group_that_does_not_end_is_removed_after_grace_and_margin(answered: int, limit_s: float) -> None:
     before = job(S.CANCELLING, attempt=1, stop=Stop(StopCause.CANCEL, grace_s=5.0), unreachable_since=NOW - END_MARGIN_S)
     ending, view = attempt(A.ENDING, report_version=answered), replace(SILENT, in_state_s=limit_s - 1)
-    assert short(look(before, ending, view))[2:] == (A.ENDING, EndOrder(5, save=True))
-    assert short(look(before, ending, replace(view, in_state_s=limit_s)))[2:] == (A.REMOVING, REMOVE)
+    assert summarize(look(before, ending, view))[2:] == (A.ENDING, EndOrder(5, save=True))
+    assert summarize(look(before, ending, replace(view, in_state_s=limit_s)))[2:] == (A.REMOVING, REMOVE)
 
 
 @pytest.mark.parametrize(("given", "step_s", "grace_s"), [("auto", 0.1, 30), ("auto", 12.0, 68), ("auto", 2000.0, 3600), (30, 12.0, 30)])
 @pytest.mark.parametrize("stop", [CANCEL, SUSPEND])
 def test_the_grace_period_follows_the_step_time_unless_it_is_given(stop: Any, given: Any, step_s: float, grace_s: float) -> None:
     slow = attempt(ranks=(RankReport(0, 0, "n1", 0, 0, 71, RankState.RUNNING, step_seconds=step_s),))
-    step = look(running(spec=spec(timeouts={"grace_s": given}), **stop), slow, seen())
-    assert short(step)[-1] == EndOrder(grace_s, save=True, will_resume=stop is SUSPEND)
+    decision = look(running(spec=spec(timeouts={"grace_s": given}), **stop), slow, seen())
+    assert summarize(decision)[-1] == EndOrder(grace_s, save=True, will_resume=stop is SUSPEND)
 
 
 @pytest.mark.parametrize(("answered", "saves_s"), [(5, SAVE_STALL_S), (0, 0)])
 def test_a_group_that_cannot_save_in_time_is_removed_with_an_event(answered: int, saves_s: float) -> None:
     ending, view = replace(HALFWAY, report_version=answered), replace(SILENT, in_state_s=30 + saves_s + END_MARGIN_S)
     before = running(**SUSPEND, reason="Stopping", best_step=47, checkpoint_step=40)
-    assert short(look(before, ending, replace(view, in_state_s=view.in_state_s - 1)))[2:] == (A.ENDING, END_TO_RESUME)
-    step = look(before, ending, view)
-    assert short(step)[2:] == (A.REMOVING, REMOVE)
-    assert [e.reason for e in step.events] == ["Stopping"]
-    rests = look(step.job, step.attempt, ABSENT, removed=True).job
+    assert summarize(look(before, ending, replace(view, in_state_s=view.in_state_s - 1)))[2:] == (A.ENDING, END_TO_RESUME)
+    decision = look(before, ending, view)
+    assert summarize(decision)[2:] == (A.REMOVING, REMOVE)
+    assert [e.reason for e in decision.events] == ["Stopping"]
+    rests = look(decision.job, decision.attempt, ABSENT, removed=True).job
     assert rests.message == (
         f"suspended on request; its processes did not end within {90 + saves_s:g} s; "
         "it continues from the checkpoint of step 40, 7 steps behind its last one"
@@ -66,9 +66,9 @@ def test_a_group_that_cannot_save_in_time_is_removed_with_an_event(answered: int
     ],
 )
 def test_the_resume_point_is_reported_when_the_group_has_vanished(facts: dict[str, Any], expected: str) -> None:
-    step = look(running(**SUSPEND, **facts), HALFWAY, GONE)
-    assert step.job.failures == step.job.open_incidents == ()
-    rests = look(step.job, step.attempt, ABSENT, removed=True).job
+    decision = look(running(**SUSPEND, **facts), HALFWAY, GONE)
+    assert decision.job.failures == decision.job.open_incidents == ()
+    rests = look(decision.job, decision.attempt, ABSENT, removed=True).job
     assert rests.message == f"suspended on request; its processes disappeared before they had finished; {expected}"
 
 
@@ -94,18 +94,18 @@ def test_time_that_a_job_is_suspended_does_not_count_as_its_run() -> None:
 
 def test_a_cancel_leaves_the_last_checkpoint_of_a_run_that_was_over_its_time() -> None:
     ranks = (RankReport(0, 0, "n1", 0, 0, 71, RankState.EXITED, exit_code=0),)
-    step = look(running(**CANCEL), attempt(ranks=ranks, report_version=5), SILENT)
-    assert short(step)[2:] == (A.ENDING, END)
+    decision = look(running(**CANCEL), attempt(ranks=ranks, report_version=5), SILENT)
+    assert summarize(decision)[2:] == (A.ENDING, END)
     late = replace(SILENT, in_state_s=30 + SAVE_STALL_S + END_MARGIN_S)
-    assert short(look(step.job, step.attempt, replace(late, in_state_s=late.in_state_s - 1)))[2:] == (A.ENDING, END)
-    assert short(look(step.job, step.attempt, late))[2:] == (A.REMOVING, REMOVE)
+    assert summarize(look(decision.job, decision.attempt, replace(late, in_state_s=late.in_state_s - 1)))[2:] == (A.ENDING, END)
+    assert summarize(look(decision.job, decision.attempt, late))[2:] == (A.REMOVING, REMOVE)
 
 
 @pytest.mark.parametrize(("forced", "state", "action"), [(False, A.ENDING, END), (True, A.REMOVING, REMOVE)])
 def test_a_cancel_waits_for_the_final_checkpoint_unless_it_is_forced(forced: bool, state: A, action: object) -> None:
-    step = look(running(stop=Stop(StopCause.CANCEL, saves=not forced)), attempt(report_version=5), seen())
-    assert short(step)[3:] == (replace(END, save=not forced),)
-    assert short(look(step.job, step.attempt, replace(seen(), in_state_s=30 + END_MARGIN_S)))[2:] == (state, action)
+    decision = look(running(stop=Stop(StopCause.CANCEL, saves=not forced)), attempt(report_version=5), seen())
+    assert summarize(decision)[3:] == (replace(END, save=not forced),)
+    assert summarize(look(decision.job, decision.attempt, replace(seen(), in_state_s=30 + END_MARGIN_S)))[2:] == (state, action)
 
 
 @pytest.mark.parametrize(
@@ -117,8 +117,8 @@ def test_a_cancel_waits_for_the_final_checkpoint_unless_it_is_forced(forced: boo
     ],
 )
 def test_a_cancelled_or_failed_job_names_the_steps_that_it_did_not_save(facts: dict[str, Any], remark: str) -> None:
-    step = look(job(S.CANCELLING, **CANCEL, **facts), attempt(A.REMOVING, outcome=Outcome.STOPPED), ABSENT, removed=True)
-    assert step.job.message == f"cancelled on request{remark}"
+    decision = look(job(S.CANCELLING, **CANCEL, **facts), attempt(A.REMOVING, outcome=Outcome.STOPPED), ABSENT, removed=True)
+    assert decision.job.message == f"cancelled on request{remark}"
     failed = attempt(A.REMOVING, outcome=Outcome.FAILED, reason="UserError", message="a typo")
     assert look(job(S.RUNNING, **facts), failed, ABSENT, removed=True).job.message == f"a typo{remark}"
 
@@ -134,8 +134,8 @@ def test_a_cancelled_or_failed_job_names_the_steps_that_it_did_not_save(facts: d
     ],
 )
 def test_only_a_suspend_waits_for_storage_without_a_deadline(facts: dict[str, Any], state: A) -> None:
-    step = look(replace(running(), reason="StorageUnavailable", **facts), HALFWAY, replace(SILENT, in_state_s=7200.0))
-    assert step.attempt.state is state
+    decision = look(replace(running(), reason="StorageUnavailable", **facts), HALFWAY, replace(SILENT, in_state_s=7200.0))
+    assert decision.attempt.state is state
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,4 @@
-"""The lists of allowed reasons keep up with the code. ``loop/test_hostile_reports.py`` has the attacks."""
+"""The lists of allowed reasons keep up with the code. ``jobs/loop/test_hostile_reports.py`` has the attacks."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from keepstep.protocol.notes import NOTE_REASONS
 from orchestrator.jobs.rules.lifecycle.report_validation import EVENT_REASONS, OUTCOME_REASONS, _normalize_url
 from workers.storage.folders import open_folder
 
-ROOT = Path(__file__).parents[4]
+ROOT = Path(__file__).parents[5]
 
 
 def find_reasons(package: str) -> set[str]:
