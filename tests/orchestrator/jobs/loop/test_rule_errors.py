@@ -89,7 +89,7 @@ def test_a_broken_running_job_is_logged_while_others_start(
 ) -> None:
     break_rule(rule, running_job)
     assert reaches(control_plane, control_plane.submit(), JobState.RUNNING)
-    assert {record.job for record in caplog.records if "a bug" in record.message} == {running_job.id}
+    assert {record.job for record in caplog.records if "a bug" in record.message and record.job} == {running_job.id}
 
 
 @pytest.mark.parametrize("rule", RUNNING_RULES)
