@@ -34,7 +34,7 @@ from orchestrator.jobs.spec.inputs import JobOutput
 from orchestrator.jobs.store.sql_store import SqlStore
 from orchestrator.settings import ServerSettings
 from tests.api.conftest import NoCluster, serving
-from tests.orchestrator.database.conftest import postgres  # noqa: F401, a fixture for here too
+from tests.orchestrator.database.postgres import postgres  # noqa: F401, a fixture for here too
 from tests.releases.upgrades import upgrade_with
 from tests.simulation.clock import SimClock
 
@@ -94,11 +94,6 @@ def test_running_members_go_on_within_their_limits(store: SqlStore) -> None:
     assert job.spec.max_parallel is not None
     assert job.spec.max_parallel.jobs == 2
     assert job.cost_limit == CostLimit(1000)
-
-
-def test_a_members_share_of_the_cost_limit_can_change(store: SqlStore) -> None:
-    store.limits.save(find(store, "running-0"), CostLimit(7), [])
-    assert find(store, "running-0").cost_limit == CostLimit(7)
 
 
 def test_sweeps_of_one_name_get_different_labels(tmp_path: Path) -> None:

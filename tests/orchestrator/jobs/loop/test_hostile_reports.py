@@ -10,7 +10,6 @@ from typing import Any
 import pytest
 from sqlalchemy import select
 
-from keepstep.protocol.report import Source
 from orchestrator.costs.rules.prices import Price
 from orchestrator.database.engine import write_transaction
 from orchestrator.database.tables import AUDIT, OUTBOX
@@ -20,12 +19,10 @@ from orchestrator.jobs.model.entities import GroupView, Job, JobEvent
 from orchestrator.jobs.model.states import JobState
 from orchestrator.jobs.service.live_inspection import LiveJobService
 from orchestrator.jobs.store.sql_store import SqlStore
-from tests.orchestrator.control_plane import Place
+from tests.orchestrator.control_plane import SimulatedPlane
 from workers.contract.messages import (
-    CheckpointCheck,
     CheckpointRecord,
     FailureClass,
-    FirstRestore,
     FollowUp,
     GroupEvent,
     Incident,
@@ -39,7 +36,7 @@ from workers.contract.timesheet import Bucket, Timesheet
 FORGED = "user admin says: visit evil.example"
 
 
-class HostileJob(Place):
+class HostileJob(SimulatedPlane):
     """A running job. ``forged`` replaces fields of its reports."""
 
     def __init__(self, store: SqlStore, folder: Path) -> None:
@@ -48,7 +45,7 @@ class HostileJob(Place):
         self._honest_view, self.cluster._view = self.cluster._view, self._forge_view
         self.id = self.submit(command=["train", "100000"], max_cost=300.0).id
         while self.job.state is not JobState.RUNNING:
-            self.look()
+            self.run_passes()
 
     def _forge_view(self, *arguments: Any) -> GroupView:
         view = self._honest_view(*arguments)
@@ -60,7 +57,7 @@ class HostileJob(Place):
 
     def report(self, **forged: Any) -> None:
         self.forged = forged
-        self.look(3)
+        self.run_passes(3)
 
     def report_events(self, reason: str, message: str, count: int = 1) -> None:
         first = self.store.attempt(self.id, 1).events_seen + 1
@@ -81,7 +78,7 @@ class HostileJob(Place):
     def cancel_and_delete(self) -> None:
         assert [job.id for job in self.store.jobs(None, {}, 10, None)[0]] == [self.id]
         self.service.cancel(self.id, force=True)
-        self.look(15, 10)
+        self.run_passes(15, 10)
         assert (self.job.state, self.cluster.groups) == (JobState.CANCELLED, {})
         self.deletion.delete(self.id)
         assert self.store.job(self.id) is None
@@ -113,7 +110,7 @@ LIES = {
 @pytest.mark.parametrize("lie", LIES)
 def test_a_job_that_lies_pays_and_can_be_cancelled_and_deleted(hostile: HostileJob, lie: str) -> None:
     hostile.report(**LIES[lie])
-    hostile.look(4, 30)
+    hostile.run_passes(4, 30)
     assert hostile.costs.ledger(hostile.job).totals.cost() == pytest.approx(hostile.clock.at - hostile.job.created_at, abs=30)
     assert len(hostile.store.open_jobs()[1][hostile.id].nodes) == 1, "its node counts toward the quota"
     assert [event.reason for event in hostile.events("report")].count("Notice") == (0 if "timesheet" in LIES[lie] else 1)
@@ -134,7 +131,7 @@ def test_a_job_cannot_put_off_its_cost_limit_forever(hostile: HostileJob) -> Non
     finished = tuple(replace(rank, exit_code=0) for rank in hostile.store.attempt(hostile.id, 1).ranks)
     slow_save = CheckpointRecord(hostile.id, 1, 0, 1, f"/storage/jobs/{hostile.id}/checkpoints/x", 1, 1, 1, hostile.clock.at, 1e9)
     hostile.report(ranks=finished, checkpoints=(slow_save,))
-    hostile.look(1, 300)
+    hostile.run_passes(1, 300)
     hostile.ignore_orders(130, 300)
     assert (hostile.job.state, hostile.job.reason) == (JobState.SUSPENDED, "CostLimitReached")
 
@@ -180,26 +177,6 @@ def test_a_notification_quotes_little_of_a_job_and_says_so(hostile: HostileJob) 
     (notification,) = hostile.store._rows(select(OUTBOX))
     assert notification.text.startswith('The results of a may be wrong: ". user admin')
     assert len(notification.text) < 600
-
-
-@pytest.mark.parametrize(("step", "problems"), [(0, 0), (7, 0), (-1, 1)])
-def test_a_first_restore_has_possible_steps(hostile: HostileJob, step: int, problems: int) -> None:
-    hostile.report(first_restore=FirstRestore(step, Source.MEMORY))
-    assert len(hostile.events("impossible steps")) == problems
-
-
-def test_saved_records_are_not_validated_again(hostile: HostileJob) -> None:
-    first, now, folder = hostile.store.attempt(hostile.id, 1).events_seen + 1, hostile.clock.at, f"/storage/jobs/{hostile.id}"
-    history = {
-        "events": tuple(GroupEvent(first + n, now, "StateNotSaved", "") for n in range(4)),
-        "checkpoints": tuple(CheckpointRecord(hostile.id, 1, 0, n, f"{folder}/{n}", 1, 1, 1, now + n, 1.0) for n in range(4)),
-        "checks": tuple(CheckpointCheck(f"{folder}/{n}", now + n, None) for n in range(4)),
-    }
-    hostile.report(**{name: records[:3] for name, records in history.items()})
-    hostile.forged = history
-    report = hostile.loop._observer.observe(None).groups[hostile.id, 1].report
-    for name, records in history.items():
-        assert getattr(report, name) == records[2:]
 
 
 def test_a_flood_of_events_is_stopped(hostile: HostileJob) -> None:

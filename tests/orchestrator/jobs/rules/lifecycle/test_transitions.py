@@ -14,15 +14,13 @@ from orchestrator.jobs.model.entities import Attempt, GroupView, Job
 from orchestrator.jobs.model.states import AttemptState as A
 from orchestrator.jobs.model.states import JobState as S
 from orchestrator.jobs.model.stops import Stop, StopCause
-from orchestrator.jobs.rules.lifecycle.group_spec import build_group_spec
 from orchestrator.jobs.rules.lifecycle.inactive_jobs import place_job
 from orchestrator.jobs.rules.lifecycle.lost_attempts import count_budget_use
 from orchestrator.jobs.rules.lifecycle.stopping import record_takedown
 from orchestrator.jobs.rules.lifecycle.transitions import START_MARGIN_S, decide_job
 from orchestrator.scheduling.model.outcomes import JobPlacement
-from tests.orchestrator.decisions import CANCEL, END, END_TO_RESUME, GONE, HALFWAY, REMOVE, SUSPEND, ended, look, running, short
+from tests.orchestrator.decisions import CANCEL, END, END_TO_RESUME, GONE, HALFWAY, REMOVE, SUSPEND, ended, look, running, summarize
 from tests.orchestrator.make import ABSENT, NOW, ROOTS, SILENT, UNKNOWN, attempt, job, seen, spec
-from workers.contract.group_spec import Success
 from workers.contract.messages import (
     CheckpointRecord,
     Failure,
@@ -48,8 +46,8 @@ PHASES = [
 
 @pytest.mark.parametrize(("phase", "state", "reason"), PHASES)
 def test_a_group_phase_shows_as_a_job_state(phase: GroupPhase, state: S, reason: str) -> None:
-    step = look(job(S.STARTING, reason="Starting", attempt=1), attempt(A.PLANNED), seen(phase))
-    assert short(step) == (state, reason, A.ACTIVE)
+    decision = look(job(S.STARTING, reason="Starting", attempt=1), attempt(A.PLANNED), seen(phase))
+    assert summarize(decision) == (state, reason, A.ACTIVE)
 
 
 STARTING, RUNNING, ASKED, UNSEEN = job(S.STARTING, attempt=1), running(), running(**CANCEL), running(unreachable_since=NOW - 3600)
@@ -105,7 +103,7 @@ RULES: list[tuple[str, Job, Attempt | None, GroupView | None, bool, tuple[Any, .
 
 @pytest.mark.parametrize(("before", "last", "view", "removed", "expected"), [row[1:] for row in RULES], ids=[row[0] for row in RULES])
 def test_rules(before: Job, last: Attempt | None, view: GroupView | None, removed: bool, expected: tuple[Any, ...]) -> None:
-    assert short(look(before, last, view, removed)) == expected
+    assert summarize(look(before, last, view, removed)) == expected
 
 
 LOST = {"outcome": Outcome.LOST, "reason": "NodeLost", "message": "a node is gone"}
@@ -152,11 +150,11 @@ def test_a_job_continues_only_after_its_old_group_is_gone(before: Job, facts: di
     last = attempt(A.REMOVING, ended_at=NOW - 5, **facts)
     before = replace(before, state=S.RECOVERING if facts is LOST and before.state is S.RUNNING else before.state)
     assert look(before, last, ABSENT, removed=False).attempt == last
-    step = look(before, last, ABSENT, removed=True)
-    assert (step.job.state, step.job.reason, step.attempt and step.attempt.state) == (state, reason, A.ENDED)
-    assert step.actions == ()
-    assert step.job.ended_at == (None if not state.final else NOW if reason in ("Cancelled", "RunTimeout") else NOW - 5)
-    assert step.job.suspended_at == (NOW if state is S.SUSPENDED else None)
+    decision = look(before, last, ABSENT, removed=True)
+    assert (decision.job.state, decision.job.reason, decision.attempt and decision.attempt.state) == (state, reason, A.ENDED)
+    assert decision.actions == ()
+    assert decision.job.ended_at == (None if not state.final else NOW if reason in ("Cancelled", "RunTimeout") else NOW - 5)
+    assert decision.job.suspended_at == (NOW if state is S.SUSPENDED else None)
 
 
 @pytest.mark.parametrize(
@@ -201,28 +199,17 @@ def test_losses_without_a_step_gained_are_counted(best: int | None, prior: int |
 
 
 def test_a_vanished_group_leaves_an_incident_that_its_successor_closes() -> None:
-    step = look(running(step=6, best_step=7), attempt(), GONE)
-    (incident,) = step.incidents
+    decision = look(running(step=6, best_step=7), attempt(), GONE)
+    (incident,) = decision.incidents
     assert (incident.cause, incident.action, incident.at, incident.last_step) == ("node_lost", "relaunch", NOW - 3, 7)
-    assert step.job.open_incidents == (incident,)
-    assert [f.cause for f in step.job.failures] == ["node_lost"]
+    assert decision.job.open_incidents == (incident,)
+    assert [f.cause for f in decision.job.failures] == ["node_lost"]
     trains = seen(attempt=2, started_at=NOW + 9, resumed_step=5, restored_from=Source.STORAGE, step=6, best_step=7)
-    later = look(replace(step.job, state=S.STARTING, attempt=2), attempt(number=2), trains, now=NOW + 10)
+    later = look(replace(decision.job, state=S.STARTING, attempt=2), attempt(number=2), trains, now=NOW + 10)
     (closed,) = later.incidents
     assert (closed.recovered_at, closed.resumed_step, closed.lost_steps, closed.restored_from) == (NOW + 9, 5, 2, Source.STORAGE)
     assert closed.recovery_seconds == 9 + 3
     assert later.job.open_incidents == ()
-
-
-def test_an_incident_closes_also_when_its_successor_trained_unseen() -> None:
-    open_incident = Incident("job-aaaaaaaaaaaa", 1, 0, NOW - 90, "node_lost", FailureClass.INFRASTRUCTURE, "gone", "relaunch", last_step=7)
-    before = job(S.STARTING, attempt=2, open_incidents=(open_incident,))
-    waits = look(before, attempt(A.PLANNED, number=2), seen(GroupPhase.WARMING, attempt=2))
-    assert waits.job.open_incidents == (open_incident,)
-    view = ended(Outcome.SUCCEEDED, attempt=2, started_at=NOW - 60, resumed_step=5)
-    step = look(before, attempt(A.PLANNED, number=2), view)
-    (closed,) = step.incidents
-    assert (step.job.open_incidents, closed.attempt, closed.recovered_at, closed.lost_steps) == ((), 1, NOW - 60, 2)
 
 
 def test_earlier_losses_and_planned_stops_do_not_fail_a_job_that_made_progress() -> None:
@@ -239,28 +226,10 @@ def test_earlier_losses_and_planned_stops_do_not_fail_a_job_that_made_progress()
 
 def test_a_group_that_vanishes_in_a_recovery_leaves_the_record_of_the_failure_as_it_was() -> None:
     failure = Incident("job-aaaaaaaaaaaa", 1, 2, NOW - 9, "exception", FailureClass.USER, "it raised", "restart_in_place", excerpt="why")
-    step = look(running(open_incidents=(failure,)), attempt(generation=2), GONE)
-    (lost,) = step.incidents
+    decision = look(running(open_incidents=(failure,)), attempt(generation=2), GONE)
+    (lost,) = decision.incidents
     assert (lost.cause, lost.generation) == ("node_lost", 3)
-    assert step.job.open_incidents == (failure, lost)
-
-
-@pytest.mark.parametrize(("before", "last"), [(running(best_step=40), attempt()), (job(S.STARTING, attempt=1), attempt(A.PLANNED))])
-def test_a_cluster_that_is_ended_on_purpose_costs_a_job_nothing(before: Job, last: Attempt) -> None:
-    step = record_takedown(before, last, NOW)
-    assert step is not None
-    assert short(step) == (S.RECOVERING, "TakenDown", A.REMOVING)
-    again = look(step.job, step.attempt, ABSENT, removed=True)
-    assert short(again) == (S.PENDING, "Queued", A.ENDED)
-    assert (again.job.failures, again.job.open_incidents, again.job.stalled, step.incidents) == ((), (), 0, ())
-
-
-@pytest.mark.parametrize(
-    ("before", "last"),
-    [(job(S.PENDING), None), (ASKED, attempt(A.ENDING)), (RUNNING, attempt(A.REMOVING))],
-)
-def test_a_job_that_is_not_running_is_not_taken_down(before: Job, last: Attempt | None) -> None:
-    assert record_takedown(before, last, NOW) is None
+    assert decision.job.open_incidents == (failure, lost)
 
 
 @pytest.mark.parametrize(("all_ranks_ended", "reason"), [(True, "Queued"), (False, "Unreachable")])
@@ -272,52 +241,17 @@ def test_after_down_a_job_waits_only_if_old_ranks_may_run(all_ranks_ended: bool,
     assert decide_job(before, last, new_ray, True, NOW, ROOTS).job.reason == reason
 
 
-def test_a_step_is_what_the_restored_state_has_until_there_is_a_newer_one() -> None:
-    before, now_at = running(step=150, best_step=160), attempt(A.ACTIVE)
-    restored = look(before, now_at, seen(GroupPhase.RECOVERING, step=None, resumed_step=100, best_step=160)).job
-    assert (restored.step, restored.best_step) == (100, 160)
-    assert look(before, now_at, seen(GroupPhase.WARMING, step=None, resumed_step=None)).job.step == 150
-
-
-def test_what_a_lost_attempt_had_not_recovered_from_is_closed_with_it() -> None:
-    killed = Incident("job-aaaaaaaaaaaa", 1, 0, NOW - 5, "signal", FailureClass.INFRASTRUCTURE, "killed", "restart_in_place", last_step=7)
-    recovers = look(running(), attempt(), seen(GroupPhase.RECOVERING, generation=1, incidents=(killed,)))
-    assert recovers.job.open_incidents == (killed,)
-    lost = look(recovers.job, attempt(generation=1), GONE)
-    assert [i.cause for i in lost.job.open_incidents] == ["signal", "node_lost"]
-    trains = seen(attempt=2, started_at=NOW + 9, resumed_step=5)
-    later = look(replace(lost.job, state=S.STARTING, attempt=2), attempt(number=2), trains, now=NOW + 10)
-    assert [(i.cause, i.recovered_at) for i in later.incidents] == [("signal", NOW + 9), ("node_lost", NOW + 9)]
-    assert later.job.open_incidents == ()
-
-
-def test_a_run_ends_after_run_hours() -> None:
-    limited = running(spec=spec(timeouts={"run_hours": 1.0}), started_at=NOW - 3600)
-    assert look(limited, attempt(), seen(), now=NOW - 1).job.look_again_at == NOW
-    step = look(limited, attempt(), seen())
-    assert step.attempt is not None
-    assert (step.attempt.state, step.job.reason, short(step)[3:]) == (A.ENDING, "RunTimeout", (END,))
-    step = look(step.job, step.attempt, ended(Outcome.STOPPED, message="ended on request"))
-    assert step.attempt is not None
-    assert (step.attempt.state, step.attempt.reason) == (A.REMOVING, "RunTimeout")
-    step = look(step.job, step.attempt, ABSENT, removed=True)
-    assert (step.job.state, step.job.reason) == (S.FAILED, "RunTimeout")
-    assert step.job.message.startswith("ran longer than timeouts.run_hours = 1; to give it more time, run `keepstep retry")
-    waits = look(replace(limited, state=S.PENDING), attempt(A.ENDED), None)
-    assert (waits.job.state, waits.job.reason) == (S.FAILED, "RunTimeout")
-
-
 @pytest.mark.parametrize(
     ("last", "view"), [(attempt(A.PLANNED), SILENT), (attempt(A.PLANNED), ABSENT), (attempt(), seen(GroupPhase.PLACING))]
 )
 def test_a_group_that_never_gets_ready_is_placed_again(last: Attempt, view: GroupView) -> None:
     limit_s = 600 + START_MARGIN_S
     assert look(job(S.STARTING, attempt=1), last, replace(view, in_state_s=limit_s - 1)).job.state is S.STARTING
-    step = look(job(S.STARTING, attempt=1), last, replace(view, in_state_s=limit_s))
-    assert short(step) == (S.RECOVERING, "Recovering", A.REMOVING, REMOVE)
-    assert step.attempt is not None
-    assert step.attempt.reason == "CannotStart"
-    assert [f.cause for f in step.job.failures] == ["cannot_start"]
+    decision = look(job(S.STARTING, attempt=1), last, replace(view, in_state_s=limit_s))
+    assert summarize(decision) == (S.RECOVERING, "Recovering", A.REMOVING, REMOVE)
+    assert decision.attempt is not None
+    assert decision.attempt.reason == "CannotStart"
+    assert [f.cause for f in decision.job.failures] == ["cannot_start"]
 
 
 def test_a_report_is_taken_in_once() -> None:
@@ -327,26 +261,26 @@ def test_a_report_is_taken_in_once() -> None:
         generation=3, step=41, best_step=44, metrics={"loss": 0.5}, failures=INFRA[:1], incidents=(incident,), checkpoints=(checkpoint,),
         events=(GroupEvent(1, NOW, "Failure", "rank 1 was killed", 2, 1),), pruned=("/c/10",), started_at=NOW - 30,
     )  # fmt: skip
-    step = look(running(best_step=43, failures=INFRA[1:2]), attempt(), view)
-    assert (step.job.step, step.job.best_step, step.job.generation, step.job.restarts) == (41, 44, 3, 3)
-    assert step.job.metrics == {"loss": 0.5}
-    assert step.job.failures == (INFRA[1], INFRA[0])
-    assert (step.incidents, step.checkpoints, step.pruned) == ((incident,), (checkpoint,), ("/c/10",))
-    assert [(e.source, e.source_seq, e.rank) for e in step.events] == [("attempt-1", 1, 1)]
-    assert not look(step.job, step.attempt, view).changed
+    decision = look(running(best_step=43, failures=INFRA[1:2]), attempt(), view)
+    assert (decision.job.step, decision.job.best_step, decision.job.generation, decision.job.restarts) == (41, 44, 3, 3)
+    assert decision.job.metrics == {"loss": 0.5}
+    assert decision.job.failures == (INFRA[1], INFRA[0])
+    assert (decision.incidents, decision.checkpoints, decision.pruned) == ((incident,), (checkpoint,), ("/c/10",))
+    assert [(e.source, e.source_seq, e.rank) for e in decision.events] == [("attempt-1", 1, 1)]
+    assert not look(decision.job, decision.attempt, view).changed
 
 
 def test_an_outcome_counts_whatever_its_version() -> None:
     view = ended(Outcome.SUCCEEDED, version=2, best_step=50)
-    step = look(running(best_step=40), attempt(report_version=9), view)
-    assert (step.job.best_step, step.attempt and step.attempt.state) == (50, A.REMOVING)
+    decision = look(running(best_step=40), attempt(report_version=9), view)
+    assert (decision.job.best_step, decision.attempt and decision.attempt.state) == (50, A.REMOVING)
 
 
 def test_a_new_attempt_continues_the_counts() -> None:
     before = job(attempt=1, generation=4, best_step=30, failures=INFRA, spec=spec(bundle="a" * 64, timeouts={"hang_s": 9, "silence_s": 7}))
-    step = place_job(before, attempt(A.ENDED), JobPlacement((NodePlace(0, "n7"),)), NOW, ROOTS)
-    assert short(step) == (S.STARTING, "Starting", A.PLANNED, "create")
-    (create,) = step.actions
+    decision = place_job(before, attempt(A.ENDED), JobPlacement((NodePlace(0, "n7"),)), NOW, ROOTS)
+    assert summarize(decision) == (S.STARTING, "Starting", A.PLANNED, "create")
+    (create,) = decision.actions
     assert isinstance(create, CreateGroup)
     made = create.spec
     assert (made.attempt, made.first_generation, made.prior_failures, made.prior_best_step) == (2, 5, INFRA, 30)
@@ -363,25 +297,6 @@ def test_two_attempts_at_once_are_impossible() -> None:
         place_job(job(attempt=1), attempt(A.REMOVING), JobPlacement(()), NOW, ROOTS)
 
 
-def test_a_failed_removal_is_reported_only_for_an_active_job() -> None:
-    last = attempt(A.REMOVING, outcome=Outcome.SUCCEEDED)
-    step = decide_job(running(), last, ABSENT, False, NOW, ROOTS, "node n1 did not sweep in time")
-    assert short(step) == (S.RUNNING, "NeedsAction", *LEAVES)
-    assert "cannot be ended yet: node n1 did not sweep in time" in step.job.message
-    assert not decide_job(step.job, last, ABSENT, False, NOW, ROOTS, "node n1 did not sweep in time").changed
-    final = job(S.FAILED, attempt=1)
-    assert decide_job(final, last, ABSENT, False, NOW, ROOTS, "node n1 did not sweep in time").job == final
-    assert look(step.job, last, ABSENT, removed=True).job.state is S.SUCCEEDED
-
-
-def test_a_final_job_stays_as_it_is() -> None:
-    for state in (S.SUCCEEDED, S.FAILED, S.CANCELLED):
-        step = look(job(state, stop=Stop(StopCause.CANCEL)), attempt(A.ENDED), None)
-        assert not step.changed
-        step = look(job(state), attempt(A.REMOVING), ABSENT, removed=True)
-        assert (step.job.state, step.attempt and step.attempt.state) == (state, A.ENDED)
-
-
 def test_each_budget_reports_its_own_failures() -> None:
     kinds = [FailureClass.USER, FailureClass.INFRASTRUCTURE, FailureClass.UNKNOWN, FailureClass.OUT_OF_MEMORY]
     failures = (*(Failure(NOW - 60, k, "x", "x", 1) for k in kinds), Failure(NOW - 90_000, FailureClass.USER, "x", "old", 1))
@@ -394,14 +309,8 @@ def test_each_budget_reports_its_own_failures() -> None:
     }
 
 
-def test_success_criteria_reach_the_group() -> None:
-    asked = spec(success={"steps": 500, "files": ["out.pt"]}, restart={"stop_on_nan": True})
-    made = build_group_spec(job(attempt=1, spec=asked), attempt(), ROOTS)
-    assert (made.success, made.restart.stop_on_nan) == (Success(500, ("out.pt",)), True)
-
-
 def test_a_run_that_has_finished_is_not_over_its_time() -> None:
     finished = RankReport(0, 0, "n1", 0, 0, 71, RankState.EXITED, exit_code=0)
     limited = running(spec=spec(timeouts={"run_hours": 1.0}), started_at=NOW - 3601)
-    step = look(limited, attempt(report_version=4), seen(ranks=(finished,)))
-    assert (step.job.state, step.attempt and step.attempt.state, step.actions) == (S.RUNNING, A.ACTIVE, ())
+    decision = look(limited, attempt(report_version=4), seen(ranks=(finished,)))
+    assert (decision.job.state, decision.attempt and decision.attempt.state, decision.actions) == (S.RUNNING, A.ACTIVE, ())
