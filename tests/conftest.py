@@ -19,7 +19,6 @@ from orchestrator.jobs.store.sql_store import SqlStore
 from tests.freezer import Freezer
 
 pytest.register_assert_rewrite(
-    "tests.cluster.held_jobs",
     "tests.cluster.inspecting",
     "tests.keepstep.frameworks.exact_resume",
     "tests.keepstep.frameworks.sharded_runs",

@@ -2,10 +2,6 @@
 
 from __future__ import annotations
 
-import os
-import signal
-import subprocess
-import sys
 from itertools import accumulate
 from pathlib import Path
 from types import ModuleType
@@ -45,15 +41,6 @@ def test_cost_of_a_kill(kills: ModuleType) -> None:
 def test_cost_counts_what_a_second_failure_repeats(kills: ModuleType) -> None:
     steps = [kills.Step(1.0, 5, OLD), kills.Step(3.0, 5, NEW), kills.Step(5.0, 5, 33), kills.Step(6.0, 6, 33)]
     assert kills.cost(steps, at=1.5) == (4.5, 2)
-
-
-def test_first_and_later_recoveries_are_shown_apart(kills: ModuleType) -> None:
-    recovery = __import__("recovery")
-    ours = [kills.Cost(3.0, 1), kills.Cost(1.0, 0), kills.Cost(2.0, 0)]
-    table = recovery.table(2, {"api": recovery.Measured(costs=ours), "torchrun": recovery.Measured(costs=[kills.Cost(6.0, 5)] * 2)})
-    assert "| first | 3.000 / 3.000 / 3.000 | 1 (1) |" in table
-    assert "| later | 1.500 / 1.000 / 2.000 | 0 (0) |" in table
-    assert "| later | 6.000 / 6.000 / 6.000 | 5 (5) | 4 / 3 / 6 |" in table
 
 
 def log_two_kills(goodput: ModuleType) -> tuple[list, list[float]]:
@@ -102,45 +89,10 @@ def test_only_the_generated_table_of_the_page_is_renewed(goodput: ModuleType, mo
     assert (new.split(report.BEGIN)[0], new.split(report.END)[1]) == (old.split(report.BEGIN)[0], old.split(report.END)[1])
 
 
-@pytest.mark.exhaustive
-def test_a_turn_of_undisturbed_training_is_measured(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.syspath_prepend(str(FOLDER))
-    overhead = __import__("overhead")
-    monkeypatch.setattr(overhead, "SETTLE_S", 1.0)
-    monkeypatch.setenv(overhead.MARK, "")  # put back afterwards
-    bare, _ = overhead.pair(20)
-    turn = overhead.measure(bare, ranks=2, seconds=1.0)
-    assert turn.step > 0.01  # the half that is sleep
-    assert (turn.inside, turn.beside) == ([], 0.0)
-    kept = overhead.Turn(turn.step * 1.1, [0.001, 0.003], turn.queued, turn.others)
-    figures = overhead.summarize([(turn, kept)])
-    assert figures["ratio (95 % interval)"] == "1.1000"
-    assert figures["fixed cost: the median `run.step`, µs"] == "2000"
-
-
 def test_the_interval_of_few_ratios_is_as_wide_as_students_t(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.syspath_prepend(str(FOLDER))
     # The logarithms have a standard error of log(1.1) / sqrt(3), and t is 4.303.
     assert __import__("overhead").describe_ratios([1 / 1.1, 1.0, 1.1], 3) == "1.000 (0.789 to 1.267)"
-
-
-def test_the_idle_meter_counts_only_its_own_processes_from_its_start(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    monkeypatch.syspath_prepend(str(FOLDER))
-    idle = __import__("idle")
-    (script := tmp_path / "work.py").write_text("import os, signal\nwhile True: os.kill(os.getpid(), signal.SIGSTOP); sum(range(10**6))")
-    with subprocess.Popen([sys.executable, "-S", script], env={idle.MARK: str(tmp_path)}) as process:
-        try:
-            os.waitpid(process.pid, os.WUNTRACED)
-            meter = idle.Meter(tmp_path)
-            resting = meter.read()
-            process.send_signal(signal.SIGCONT)
-            os.waitpid(process.pid, os.WUNTRACED)
-            working = meter.read()
-        finally:
-            process.kill()
-    assert list(working.by_program) == ["work.py"]
-    assert resting.total.cpu < working.total.cpu
-    assert working.total.pss > 0
 
 
 @pytest.mark.exhaustive

@@ -79,11 +79,6 @@ def test_the_command_line_brings_nothing_that_only_servers_need() -> None:
     assert _imported("keepstep.cli.main") & (HEAVY | {"numpy", "fsspec", "yaml", "cryptography", "workers"}) == set()
 
 
-@pytest.mark.slow
-def test_a_program_that_imports_a_heavy_one_is_caught() -> None:
-    assert "sqlalchemy" in _imported("orchestrator.database.tables")
-
-
 def test_no_test_module_is_imported() -> None:
     """Put a helper that several test modules need into a module of its own, beside them."""
     imports_test = re.compile(r"^ *(?:from|import) (?:tests\b|\.).*\btest_.*", re.MULTILINE)

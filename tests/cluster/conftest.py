@@ -35,7 +35,6 @@ from workers.system.processes import AGENT_MARK, SHARED
 SCRIPTS = Path(__file__).parent / "scripts"
 ROUND_STEPS = 30  # on several nodes, short steps get no snapshot during a round; one lost step is usual
 EXAMPLES = Path(__file__).parents[2] / "examples"
-STEPS = 120  # of the training that `char_lm` starts
 FINAL = ("SUCCEEDED", "FAILED", "CANCELLED")
 KEEPSTEP = str(Path(sys.executable).with_name("keepstep"))
 AS_MODULE = (sys.executable, "-P", "-m", "keepstep.cli.main")  # the environments for stacks and CUDA have no such script
@@ -46,9 +45,9 @@ MONITORS_ON_DEMAND = "start_delay_seconds = 3600\npoll_seconds = 1\n"
 class Server:
     """``keepstep up`` as a process of its own, and its REST interface."""
 
-    def __init__(self, state_dir: Path, start_s: float = 90, nodes: int = 2, gpus: int = 0, **settings: str) -> None:
-        """``start_s``: within which it is up; ``settings``: variables of its environment."""
-        self.state_dir, self.start_s, self.settings = state_dir, start_s, settings
+    def __init__(self, state_dir: Path, nodes: int = 2, gpus: int = 0, **settings: str) -> None:
+        """``settings``: variables of its environment."""
+        self.state_dir, self.settings = state_dir, settings
         self.storage, self.nodes, self.gpus = state_dir / "storage", nodes, gpus
         self.process: subprocess.Popen[bytes] | None = None
         self.http = httpx.Client()
@@ -66,7 +65,7 @@ class Server:
             stderr=log,
             env=env,
         )
-        wait_for("the server answers", self._answers, self.start_s)
+        wait_for("the server answers", self._answers, 90)
 
     def _answers(self) -> bool:
         assert self.process is not None
@@ -175,8 +174,8 @@ class Server:
         resources = {"nodes": 1, "processes_per_node": 2} | spec.pop("resources", {})
         return self.submit({"train.py": (SCRIPTS / f"{name}.py").read_text()}, env=env, resources=resources, **spec)
 
-    def counting(self, fault: str = "", **spec: Any) -> Job:
-        return self.script("counts", fault, framework="plain", checkpoint={}, **spec)
+    def counting(self, **spec: Any) -> Job:
+        return self.script("counts", framework="plain", checkpoint={}, **spec)
 
     def training(self, **spec: Any) -> Job:
         """One rank on each of two nodes; a snapshot after every step."""
@@ -279,7 +278,7 @@ class Job:
         assert "NonFinite" in self.reasons()
         assert self.messages("Notice", "going back to the checkpoint")
 
-    def assert_cancel_ends_a_sleeper(self, file: str = "sleep") -> None:
+    def assert_cancel_ends_a_sleeper(self, file: str) -> None:
         """Make a rank sleep, so that SIGTERM cannot end it, and cancel the job. The script sleeps when ``file`` appears."""
         before = len(self.items("incidents"))
         (asleep := self.home / "work" / file).touch()
@@ -305,34 +304,11 @@ class Job:
         return found
 
 
-SLOWED_TRAINING = """import runpy, time
-from torch.optim.optimizer import register_optimizer_step_post_hook
-register_optimizer_step_post_hook(lambda *_: time.sleep({delay_s}))
-runpy.run_path("train.py", run_name="__main__")"""
-
-
-def char_lm(server: Server, step_delay_s: float = 0, **spec: Any) -> Job:
-    """Submit the training that must end with the weights of the ``uninterrupted`` one, despite any faults."""
-    script = ["-c", SLOWED_TRAINING.format(delay_s=step_delay_s)] if step_delay_s else ["train.py"]
-    command = ["python", *script, "--steps", str(STEPS), "--sample", "1"]
-    checkpoint = {"every_steps": 40, "snapshot_every_steps": 1} | spec.pop("checkpoint", {})
-    return server.example("char_lm", command, checkpoint=checkpoint, **spec)
-
-
 def weights(job: Job) -> str:
     """Of the trained network."""
     found = re.findall(r"^weights=(\w{64})$", job.log(0), re.M)
     assert len(set(found)) == 1
     return str(found[0])
-
-
-@pytest.fixture(scope="session")
-def uninterrupted(shared: Server) -> str:
-    """Weights of the training without faults."""
-    job = char_lm(shared)
-    assert job.wait(200)["state"] == "SUCCEEDED"
-    assert job.items("incidents") == []
-    return weights(job)
 
 
 @contextmanager

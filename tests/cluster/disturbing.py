@@ -5,12 +5,11 @@ from __future__ import annotations
 import os
 import signal
 from contextlib import suppress
-from dataclasses import dataclass
 from typing import Any
 
 import psutil
 
-from tests.cluster.conftest import FINAL, Job, Server, kill, raylet_above, wait_for
+from tests.cluster.conftest import FINAL, Job, Server, kill, wait_for
 from tests.cluster.inspecting import raylet_of
 
 
@@ -19,35 +18,14 @@ def order(server: Server, verb: str, name: str) -> None:
     assert answer.is_success, answer.text
 
 
-def kill_everything(job: Job, rank: int) -> None:
-    """Kill all processes of a rank's node at once."""
-    kill_nodes_of(job, rank)
-
-
 def kill_nodes_of(job: Job, *ranks: int) -> None:
-    _kill_trees(*(root for pid in map(job.pid, ranks) for root in (psutil.Process(raylet_of(pid)), psutil.Process(pid).parent())))
-
-
-def kill_node(agent: int) -> None:
-    """Kill the node of an agent that has no ranks yet."""
-    _kill_trees(raylet_above(agent))
-
-
-def _kill_trees(*roots: psutil.Process) -> None:
+    """Kill all processes of these ranks' nodes at once."""
+    roots = [root for pid in map(job.pid, ranks) for root in (psutil.Process(raylet_of(pid)), psutil.Process(pid).parent())]
     processes = [process for root in roots for process in (root, *root.children(recursive=True))]
     for send in (psutil.Process.suspend, psutil.Process.kill):
         for process in processes:
             with suppress(psutil.NoSuchProcess):
                 send(process)
-
-
-@dataclass(frozen=True)
-class Fault:
-    """``what`` happens to ``rank``, or to what stands above it, once all ranks have finished ``step``."""
-
-    step: int
-    what: str
-    rank: int
 
 
 def send(job: Job, rank: int, number: signal.Signals) -> None:
@@ -65,19 +43,15 @@ def send(job: Job, rank: int, number: signal.Signals) -> None:
     wait_for(f"signal {number.name} to rank {rank}", sent)
 
 
-def inject(job: Job, fault: Fault) -> None:
-    match fault.what:
+def inject(job: Job, fault: str, rank: int) -> None:
+    match fault:
         case "kill":
-            send(job, fault.rank, signal.SIGKILL)
+            send(job, rank, signal.SIGKILL)
         case "both":
-            for rank in (0, 1):
-                send(job, rank, signal.SIGKILL)
+            for each in (0, 1):
+                send(job, each, signal.SIGKILL)
         case "stop":
-            send(job, fault.rank, signal.SIGSTOP)
-        case "agent":
-            drill = {"fault": "agent", "rank": fault.rank}
-            path = f"/jobs/{job.id}/drills"
-            wait_for("the agent is ended", lambda: job.server.post(path, drill).is_success or job.get()["state"] in FINAL)
+            send(job, rank, signal.SIGSTOP)
         case "coordinator":
             for pid in job.actors("Coordinator"):
                 kill(pid)

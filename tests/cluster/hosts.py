@@ -193,18 +193,6 @@ class Hosts:
         finally:
             run(*tc, "qdisc", "del", "dev", card, "root")
 
-    @contextmanager
-    def slow(self, rate: str) -> Iterator[None]:
-        """Every machine receives at most ``rate``, such as "1gbit"."""
-        cards = [f"{self._name}v{number}" for number in range(1, self._count + 1)]
-        try:
-            for card in cards:
-                run("tc", "qdisc", "add", "dev", card, "root", "tbf", "rate", rate, "burst", "1mb", "latency", "50ms")
-            yield
-        finally:
-            for card in cards:
-                run("tc", "qdisc", "del", "dev", card, "root", check=False)
-
     def remove(self) -> None:
         """Works even if ``make`` failed in the middle."""
         for number in [*self._processes]:

@@ -30,8 +30,8 @@ def wait_event(job: Job, reason: str, part: str = "", count: int = 1, limit_s: f
     return job.messages(reason, part)[count - 1]
 
 
-def curve(job: Job, name: str = "loss") -> list[tuple[int, float]]:
-    items = job.server.get(f"/jobs/{job.id}/metrics", names=name, points=10_000)["items"]
+def curve(job: Job) -> list[tuple[int, float]]:
+    items = job.server.get(f"/jobs/{job.id}/metrics", names="loss", points=10_000)["items"]
     return [(step, value) for metric in items for step, _, value, _, _ in metric["points"]]
 
 

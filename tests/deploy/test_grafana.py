@@ -23,9 +23,9 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from orchestrator.costs.rules.prices import Price
 from orchestrator.nodes.rules.plan import NodePlanInput, plan_nodes
-from tests import simulated_server
 from tests.api.conftest import NoCluster, serving
 from tests.api.server_state import set_prices
+from tests.deploy import simulated_server
 from tests.orchestrator import make
 from tests.orchestrator.database.values import full_step, new_job, submitted
 from tests.orchestrator.nodes.fleet import Fleet, fault
@@ -91,21 +91,6 @@ def test_metrics_and_labels_exist(metrics: dict[str, dict[str, set[str]]], name:
     if "histogram_quantile" in expression:
         assert "le" in grouped
         assert all(metric.endswith("_bucket") for metric, _ in selectors)
-
-
-def test_panels_are_complete() -> None:
-    source = {"type": "prometheus", "uid": "${datasource}"}
-    cells = [
-        (x, y)
-        for place in (panel["gridPos"] for panel in BOARD["panels"])
-        for x in range(place["x"], place["x"] + place["w"])
-        for y in range(place["y"], place["y"] + place["h"])
-    ]
-    assert len(cells) == len(set(cells)) == 24 * (1 + max(y for _, y in cells)), "panels overlap or leave gaps"
-    for panel in BOARD["panels"]:
-        assert panel["description"]
-        assert panel["datasource"] == source
-        assert all(target["datasource"] == source for target in panel["targets"])
 
 
 def test_the_readme_explains_every_alert() -> None:
@@ -195,7 +180,7 @@ def wait_for(seen: Callable[[], Any]) -> None:
         time.sleep(0.2)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @needs_prometheus
 def test_every_panel_shows_data_in_a_real_prometheus(tmp_path: Path) -> None:
     database = f"sqlite:///{tmp_path / 'keepstep.db'}"

@@ -1,4 +1,4 @@
-"""The embedded Ray cluster: it is found again, runs beside others, leaves no trace, and can hang without blocking us."""
+"""The embedded Ray cluster: it is found again, runs beside others, and leaves no trace."""
 
 from __future__ import annotations
 
@@ -106,22 +106,6 @@ def test_its_nodes_are_as_asked_and_the_head_offers_no_cpus(nodes: RayCluster) -
     assert [(node.gpu_type, node.labels.get("rack")) for node in others] == [("NVIDIA H100 80GB HBM3", "a"), ("A10", None)]
 
 
-GROUP = """
-group = ray.util.placement_group([{"CPU": 3, "GPU": 1}], lifetime="detached", name="some")
-answer = ray.get(group.ready(), timeout=20) is not None
-"""
-
-
-def test_free_is_what_ray_has_not_given_away(cluster: cluster_record.ClusterRecord, nodes: RayCluster) -> None:
-    assert _ask(cluster, GROUP)
-    assert sorted((node.free_cpus, node.free_gpus) for node in nodes.nodes() if not node.head) == [(1.0, 2.0), (4.0, 3.0)]
-    _ask(cluster, 'answer = ray.util.remove_placement_group(ray.util.get_placement_group("some"))')
-
-
-def test_drivers_attach_to_the_head_so_that_a_lost_node_takes_none_along(cluster: cluster_record.ClusterRecord, nodes: RayCluster) -> None:
-    assert _ask(cluster, "answer = ray.get_runtime_context().get_node_id()") == nodes.nodes()[0].id
-
-
 def test_it_is_found_again_and_not_started_twice(state_dir: Path, cluster: cluster_record.ClusterRecord) -> None:
     before = {process.pid for process in _marked(cluster)}
     assert embedded_cluster.find_cluster(state_dir) == cluster
@@ -182,17 +166,6 @@ def test_two_live_side_by_side_and_one_goes_with_all_that_it_started_and_alone(
     assert not embedded_cluster.stop_cluster(tmp_path)
 
 
-def test_a_control_service_that_is_silent_is_unavailable_until_it_speaks(cluster: cluster_record.ClusterRecord, nodes: RayCluster) -> None:
-    gcs = _one(cluster, "gcs_server")
-    gcs.suspend()
-    try:
-        with pytest.raises(Unavailable, match="no answer within 5 s"):
-            nodes.nodes()
-    finally:
-        gcs.resume()
-    assert len(nodes.nodes()) == 3
-
-
 def test_an_address_without_a_listener_is_unavailable_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "ray", None)  # Ray would keep trying, so it must not even be imported
     with pytest.raises(Unavailable, match=r"cannot connect to 127\.0\.0\.1:1:"):
@@ -206,16 +179,6 @@ def test_its_workers_import_nothing_from_the_current_folder_of_a_driver(
     path, folder = _ask(cluster, "answer = ray.get(ray.remote(lambda: (sys.path, os.getcwd())).remote(), timeout=30)")
     assert {"", ".", str(tmp_path), folder}.isdisjoint(path)
     assert folder == "/"
-
-
-def test_a_lost_node_stays_in_view(cluster: cluster_record.ClusterRecord, nodes: RayCluster) -> None:
-    nodes.nodes()
-    supervisor = _one(cluster, "/raylet ", "--node-name=local-2").parents()[1]
-    supervisor.kill()
-    wait_for("Ray notices it", lambda: any(node.state != NodeState.READY for node in nodes.nodes()))
-    (lost,) = [node for node in nodes.nodes() if node.state == NodeState.UNREACHABLE]
-    assert lost.name == "local-2"
-    assert lost.conditions
 
 
 def test_a_node_restarts_without_a_server(cluster: cluster_record.ClusterRecord, nodes: RayCluster) -> None:

@@ -6,7 +6,6 @@ import json
 import secrets
 import ssl
 import sys
-import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -16,7 +15,7 @@ import pytest
 
 from orchestrator.nodes.model.records import NodeReason
 from tests.cluster.conftest import wait_for
-from tests.cluster.hosts import NEEDS_HOSTS, Hosts
+from tests.cluster.hosts import NEEDS_HOSTS, Hosts, booted
 
 pytestmark = [pytest.mark.exhaustive, pytest.mark.cluster, pytest.mark.timeout(900), NEEDS_HOSTS]
 STATE = "/var/lib/state"
@@ -38,14 +37,9 @@ print("until", run.steps)
 
 @pytest.fixture
 def hosts() -> Iterator[Hosts]:
-    with tempfile.TemporaryDirectory(prefix="ks-hosts-", dir="/var/tmp") as folder:
-        hosts = Hosts(Path(folder), 2)
-        try:
-            hosts.make()
-            yield hosts
-        finally:
-            hosts.remove()
-            print(*(log.read_text() for log in hosts.shared.glob("*.log")), sep="\n")
+    with booted(2) as hosts:
+        yield hosts
+        print(*(log.read_text() for log in hosts.shared.glob("*.log")), sep="\n")
 
 
 def start(hosts: Hosts, number: int, command: str) -> str:

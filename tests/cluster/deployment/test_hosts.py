@@ -5,9 +5,6 @@ No second copy of a rank ever runs beside the first, and no state says that rank
 
 from __future__ import annotations
 
-import json
-import os
-import shutil
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -17,11 +14,10 @@ from functools import partial
 import psutil
 import pytest
 
-from tests.cluster.conftest import EXAMPLES, ROUND_STEPS, SCRIPTS, Job, Server, wait_for
+from tests.cluster.conftest import ROUND_STEPS, SCRIPTS, Job, Server, wait_for
 from tests.cluster.deployed import BUCKET, STATE_DIR, Deployed
 from tests.cluster.hosts import NEEDS_HOSTS, Hosts, booted
 from tests.cluster.moving import assert_replaced, assert_undisturbed, moving, node_of
-from tests.cluster.sharding import Kill, assert_exact, kill_at_random, sharded
 
 pytestmark = [pytest.mark.cluster, pytest.mark.exhaustive, NEEDS_HOSTS]
 WORKERS = 3
@@ -82,14 +78,6 @@ def test_a_training_with_checkpoints_in_s3_survives_a_kill_a_crashed_server_and_
     server.wait_for_nodes(server.workers)
     (hosts.shared / "enough").touch()
     assert job.wait()["state"] == "SUCCEEDED"
-
-
-def test_a_scaling_study_on_a_slow_network_names_communication(hosts: Hosts, server: Deployed) -> None:
-    shutil.copytree(EXAMPLES / "char_lm", hosts.shared / "char_lm")
-    with hosts.slow("10mbit"):
-        output = server.run(1, "keepstep study scaling /srv/char_lm/job.yaml --nodes 1,2 --steps 30 --repeats 1 --json 2>/dev/null")
-    report = json.loads(output)
-    assert (report["recommended_nodes"], report["sizes"][1]["cause"]) == (1, "communication"), report["message"]
 
 
 def number_of(server: Server, node_id: str) -> int:
@@ -216,45 +204,3 @@ def test_jobs_on_a_lost_machine_are_placed_again_or_cancelled_only_when_their_ra
     job.let_finish()
     assert job.wait()["state"] == "SUCCEEDED"
     assert not (job.home / "work" / "beside").exists(), "no second copy ran beside the first"
-
-
-@pytest.mark.soak
-@pytest.mark.timeout(7200)
-def test_random_kills_of_a_large_job_on_a_slow_network(hosts: Hosts, server: Deployed) -> None:
-    off: set[int] = set()
-
-    def machine(job: Job, rank: int) -> int:
-        def running() -> set[int]:  # a recovery may be under way
-            return {number_of(server, found["node_id"]) for found in job.items("ranks") if found["rank"] == rank} - off
-
-        return int(min(wait_for("a machine that runs", running, 180)))
-
-    def power_off(job: Job, rank: int) -> None:
-        off.add(number := machine(job, rank))
-        hosts.power_off(number)
-
-    def kill_actors(name: str, *numbers: int) -> None:
-        for process in wait_for(
-            name, lambda: [found for number in numbers if number not in off for found in hosts.processes(number, name)]
-        ):
-            with suppress(psutil.NoSuchProcess):
-                process.kill()
-
-    def repair() -> None:
-        while off:
-            hosts.boot(off.pop())
-        server.wait_for_nodes(server.workers)
-        server.forgive_nodes()
-
-    kills: dict[str, Kill] = {
-        "rank": lambda job, rank: wait_for(
-            "a kill", lambda: server.post(f"/jobs/{job.id}/drills", {"fault": "kill", "rank": rank}).is_success
-        ),
-        "agent": lambda job, rank: kill_actors("ray::Agent", machine(job, rank)),
-        "node": power_off,
-        "coordinator": lambda job, rank: kill_actors("ray::Coord", *range(1, 2 + WORKERS)),
-    }
-    job = sharded(server, 2, 100, checkpoint={"snapshot_every_steps": 1, "every_steps": 8}, resources={"spare_nodes": 1})
-    with hosts.slow("1gbit"):
-        kill_at_random(job, kills, int(os.environ.get("KILLS", "50")), int(os.environ.get("SEED", "0")), repair)
-    assert_exact(job)

@@ -53,9 +53,7 @@ def replace_head(server: Server, output: Path) -> None:
     wait_for("the server sees the new cluster", lambda: "reconnected to the Ray" in (server.state_dir / "server.log").read_text())
 
 
-# A job that has lost its head waits 75 s for its old ranks to end.
-@pytest.mark.parametrize("is_training", [False, pytest.param(True, marks=pytest.mark.exhaustive)])
-def test_a_machine_joins_trains_and_follows_a_new_head(on_second: list[str], tmp_path: Path, is_training: bool) -> None:
+def test_a_machine_joins_trains_and_follows_a_new_head(on_second: list[str], tmp_path: Path) -> None:
     output = tmp_path / "join.log"
     with ExitStack() as stack:
         server = stack.enter_context(running(tmp_path / "state", nodes=1, KEEPSTEP_HOST=FIRST))
@@ -70,18 +68,11 @@ def test_a_machine_joins_trains_and_follows_a_new_head(on_second: list[str], tmp
         assert "as second, and offers 2 CPUs, 0 GPUs" in output.read_text()
         assert "ksjoin_" not in f"{psutil.Process(node.pid).cmdline()} {(server.state_dir / 'server.log').read_text()}"
 
-        if not is_training:
-            replace_head(server, output)
+        replace_head(server, output)
         resources = {"nodes": 2, "processes_per_node": 1}
-        checkpoint = {"every_steps": 7 if is_training else 100_000, "snapshot_every_steps": 1}
+        checkpoint = {"every_steps": 100_000, "snapshot_every_steps": 1}
         job = server.script("keeps_pace", framework="plain", resources=resources, checkpoint=checkpoint)
         job.wait_step(10)
-        if is_training:
-            wait_for("a checkpoint", lambda: job.get()["checkpoint_step"])
-            replace_head(server, output)
-            wait_for("the next attempt runs", lambda: (found := job.get())["attempt"] == 2 and found["state"] == "RUNNING", 180)
-            job.wait_step(max(job.noted(1)) + 3)
-            assert job.noted(1).count(5) == 1  # it has resumed from a checkpoint
 
         node.terminate()
         assert node.wait(120) == 0

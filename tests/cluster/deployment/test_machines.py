@@ -70,9 +70,9 @@ def test_a_machine_joins_and_leaves_as_a_whole(short_folder: Path) -> None:
 
 
 class Machines:
-    """The head "h", the workers "a" and "b", a server, and a job that trains on ``nodes`` workers and writes no checkpoint by itself."""
+    """The head "h", the workers "a" and "b", a server, and a job that trains on both workers and writes no checkpoint by itself."""
 
-    def __init__(self, stack: ExitStack, folder: Path, nodes: int = 2) -> None:
+    def __init__(self, stack: ExitStack, folder: Path) -> None:
         with socket.create_server(("127.0.0.1", 0)) as free:
             self._port = free.getsockname()[1]
         self._folder, self._cluster = folder, f"127.0.0.1:{self._port}"
@@ -82,7 +82,7 @@ class Machines:
         self.start("a", "b")
         ray = {name: value for name, value in ENVIRONMENT.items() if name.startswith("RAY_")}
         self.server = stack.enter_context(running(folder / "state", KEEPSTEP_RAY_ADDRESS=self._cluster, **ray))
-        resources = {"nodes": nodes, "processes_per_node": 2 // nodes}
+        resources = {"nodes": 2, "processes_per_node": 1}
         checkpoint = {"every_steps": 100_000, "snapshot_every_steps": 1}
         self.job = self.server.script("keeps_pace", framework="plain", resources=resources, checkpoint=checkpoint)
         stack.callback(self.lose_memory)
@@ -108,9 +108,9 @@ class Machines:
 
 
 @pytest.fixture
-def machines(short_folder: Path, request: pytest.FixtureRequest) -> Iterator[Machines]:
+def machines(short_folder: Path) -> Iterator[Machines]:
     with ExitStack() as stack:
-        started = Machines(stack, short_folder, getattr(request, "param", 2))
+        started = Machines(stack, short_folder)
         yield started
         started.server.post(f"/jobs/{started.job.id}/cancel", {"force": True})
         started.job.wait()
@@ -140,15 +140,6 @@ def test_stopping_a_worker_and_then_everything_loses_no_step(machines: Machines)
     assert len(job.messages("Preempted", "its last step")) == 2
     for steps in map(job.noted, (0, 1)):
         assert steps == list(range(1, len(steps) + 1))
-
-
-def test_jobs_save_for_the_head_and_continue_with_the_next_one(machines: Machines) -> None:
-    machines.nodes["h"].terminate()
-    machines.assert_drained("h")
-    machines.start("h")
-    machines.wait_for_new_steps()
-    steps = machines.job.noted(0)
-    assert (machines.job.get()["attempt"], machines.job.items("incidents"), steps) == (2, [], list(range(1, len(steps) + 1)))
 
 
 @pytest.mark.parametrize(

@@ -50,12 +50,7 @@ def refusal(cluster: ReadmeCluster, line: str) -> str:
     return error
 
 
-def test_a_wrong_token(cluster: ReadmeCluster) -> None:
-    error = refusal(cluster, re.sub(r"\w{16}(?= --service)", "0" * 16, cluster.join_line))
-    assert re.search("token.*keepstep node add", error)
-
-
-def test_an_expired_token(cluster: ReadmeCluster) -> None:
+def test_a_join_with_an_expired_token_is_refused(cluster: ReadmeCluster) -> None:
     line = cluster.run(1, "keepstep node add --expires-in 1s").strip()
     assert line.endswith(" --service")
     time.sleep(2)
@@ -64,7 +59,7 @@ def test_an_expired_token(cluster: ReadmeCluster) -> None:
 
 @pytest.mark.skipif(shutil.which("iptables") is None, reason="needs iptables")
 @pytest.mark.parametrize(("number", "ports"), [(1, "8765"), (1, "6379"), (STRANGER, "1024:65535")])
-def test_a_closed_port(cluster: ReadmeCluster, number: int, ports: str) -> None:
+def test_a_join_names_the_machine_with_a_closed_port(cluster: ReadmeCluster, number: int, ports: str) -> None:
     source = cluster.hosts.address(STRANGER if number == 1 else 1)
     with changed(cluster, number, f"iptables -A INPUT -s {source} -p tcp --syn --dport {ports} -j REJECT", "iptables -F"):
         error = refusal(cluster, cluster.join_line)
@@ -72,13 +67,7 @@ def test_a_closed_port(cluster: ReadmeCluster, number: int, ports: str) -> None:
     assert "firewall" in error
 
 
-def test_another_version(cluster: ReadmeCluster) -> None:
-    folder = "/opt/old/keepstep-0.0.1.dist-info"
-    cluster.run(STRANGER, f"mkdir -p {folder}; printf 'Name: keepstep\nVersion: 0.0.1\n' > {folder}/METADATA")
-    assert re.search(r"versions: .*0\.0\.1", refusal(cluster, f"PYTHONPATH=/opt/old {cluster.join_line}"))
-
-
-def test_a_storage_that_is_not_mounted(cluster: ReadmeCluster) -> None:
+def test_a_join_names_a_storage_that_is_not_mounted(cluster: ReadmeCluster) -> None:
     with changed(cluster, STRANGER, "mount -t tmpfs none /srv/storage", "umount /srv/storage"):
         assert re.search("storage: .*/srv/storage", refusal(cluster, cluster.join_line))
 

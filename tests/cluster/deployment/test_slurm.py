@@ -3,15 +3,13 @@
 from __future__ import annotations
 
 import shutil
-import tempfile
 from collections.abc import Iterator
-from pathlib import Path
 
 import pytest
 
 from tests.cluster.conftest import SCRIPTS, wait_for
 from tests.cluster.deployed import ROOT, open_environment
-from tests.cluster.hosts import NEEDS_HOSTS, Hosts
+from tests.cluster.hosts import NEEDS_HOSTS, Hosts, booted
 
 pytestmark = [
     pytest.mark.cluster,
@@ -75,7 +73,7 @@ class Slurm:
         own = "HOME=/srv/ada USER=ada PATH=/usr/bin:/bin KEEPSTEP_ENV=/opt/keepstep"
         return self.hosts.run(1, f"cd /srv/ada; runuser -u ada -- env -i {own} bash -euc '{command}'")
 
-    def submit(self, options: str = "", specs: str = "") -> int:
+    def submit(self, options: str, specs: str) -> int:
         return int(self.as_ada(f"sbatch --parsable {options} {ROOT}/deploy/slurm/keepstep.sbatch {specs}"))
 
     def state(self, allocation: int) -> str:
@@ -92,16 +90,10 @@ class Slurm:
 
 @pytest.fixture(scope="module")
 def slurm() -> Iterator[Slurm]:
-    folder = Path(tempfile.mkdtemp(prefix="ks-hosts-", dir="/var/tmp"))
-    hosts = Hosts(folder, MACHINES)
-    try:
-        hosts.make()
+    with booted(MACHINES) as hosts:
         slurm = Slurm(hosts)
         slurm.install()
         yield slurm
-    finally:
-        hosts.remove()
-        shutil.rmtree(folder)
 
 
 def left(slurm: Slurm) -> str:
@@ -109,26 +101,8 @@ def left(slurm: Slurm) -> str:
     return "".join(slurm.hosts.run(n, "pgrep -u ada -a || true; ls -A /dev/shm; ls -d /tmp/ks-* 2> /dev/null || true") for n in range(1, 3))
 
 
-def test_a_job_continues_in_the_next_allocation(slurm: Slurm) -> None:
-    first = slurm.submit(specs="project/job.yaml")
-    wait_for("a checkpoint", lambda: list(slurm.home.glob("keepstep/storage/jobs/*/checkpoints/*/manifest.json")), 180)
-    slurm.as_ada(f"scancel {first}")
-    wait_for("the allocation has ended", lambda: slurm.state(first) == "CANCELLED", 60)
-    wait_for("nothing is left", lambda: not left(slurm), 30)
-    made = max(slurm.steps())
-    second = slurm.submit()
-    wait_for("training goes on", lambda: max(slurm.steps()) > made, 180)
-    assert slurm.steps().count(1) == 1, "it did not start from the beginning"
-    (slurm.hosts.shared / "enough").touch()
-    wait_for("the allocation ends with its last job", lambda: slurm.state(second) == "COMPLETED", 120)
-    assert "SUCCEEDED" in slurm.output()
-    wait_for("nothing is left", lambda: not left(slurm), 30)
-
-
-def test_jobs_are_saved_before_the_time_limit(slurm: Slurm) -> None:
+def test_a_job_saves_before_the_time_limit_and_continues_in_the_next_allocation(slurm: Slurm) -> None:
     """Slurm warns 90 s before the end, or up to a minute earlier. No step is lost."""
-    shutil.rmtree(slurm.home / "keepstep", ignore_errors=True)
-    (slurm.hosts.shared / "enough").unlink(missing_ok=True)
     allocation = slurm.submit("--time=4 --signal=B:USR1@90", "project/job.yaml")
     wait_for("it waits for the next allocation", lambda: slurm.state(allocation) == "PENDING" and slurm.steps(), 240)
     steps = slurm.steps()
@@ -139,3 +113,5 @@ def test_jobs_are_saved_before_the_time_limit(slurm: Slurm) -> None:
     if later[0] == steps[-1]:  # the job repeats that step to verify its resume
         del later[0]
     assert steps + later == list(range(1, later[-1] + 1)), "each step was made once"
+    assert "SUCCEEDED" in slurm.output()
+    wait_for("nothing is left", lambda: not left(slurm), 30)

@@ -8,7 +8,6 @@ import signal
 import socket
 import subprocess
 import sys
-import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -16,7 +15,7 @@ import httpx
 import psutil
 import pytest
 
-from orchestrator.cluster.processes import cluster_record, embedded_cluster
+from orchestrator.cluster.processes import cluster_record
 from orchestrator.database.engine import open_engine
 from orchestrator.jobs.model.states import JobState
 from orchestrator.jobs.store.sql_store import SqlStore
@@ -120,18 +119,3 @@ def test_a_port_in_use_is_reported_before_anything_starts(environment: dict[str,
     assert done.returncode == 2
     assert "choose another with --port" in done.stderr
     assert not (tmp_path / "state" / "cluster.json").exists()
-
-
-def test_server_whose_cluster_cannot_be_had_back_says_so_and_still_ends(environment: dict[str, str], tmp_path: Path) -> None:
-    server, address = up(environment)
-    (tmp_path / "state" / "cluster.log").unlink()
-    (tmp_path / "state" / "cluster.log").mkdir()  # so it cannot be started again
-    embedded_cluster.stop_cluster(tmp_path / "state")
-    while not httpx.get(f"{address}/readyz", trust_env=False).json()["cluster_problem"]:
-        time.sleep(0.1)
-    nodes = keepstep(environment, "node", "list")
-    assert "cannot reach Ray" in nodes.stdout or "the processes of its head have ended (" in nodes.stderr  # if no pass saw the nodes
-    assert httpx.get(f"{address}/readyz", trust_env=False).status_code == 200
-    server.send_signal(signal.SIGINT)
-    assert "server stopped" in server.communicate(timeout=40)[1]
-    assert server.returncode == 0

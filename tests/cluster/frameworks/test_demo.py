@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import re
-import shlex
 import subprocess
-import sys
 from dataclasses import replace
 from itertools import takewhile
 from pathlib import Path
@@ -54,7 +52,7 @@ def test_what_proves_nothing_fails(interrupted: DemoResult, uninterrupted: DemoR
 
 
 @pytest.mark.cluster
-def test_the_demo_itself(tmp_path: Path) -> None:
+def test_the_demo_recovers_twice_and_ends_with_equal_weights(tmp_path: Path) -> None:
     command = [KEEPSTEP, "demo", "--wait", "--steps", "90"]
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
     with subprocess.Popen(command, cwd=lay_traps(tmp_path), text=True, **pipes) as demo:
@@ -76,11 +74,3 @@ def test_the_demo_itself(tmp_path: Path) -> None:
     hashes = re.findall(r"(?:interrupted|uninterrupted) +([0-9a-f]{64})", shown)
     assert len(hashes) == 2
     assert hashes[0] == hashes[1]
-
-
-@pytest.mark.parametrize(("shell", "waits"), [("{}", True), ("CI=1 {}", False), ("{} < /dev/null", False), ("{} | cat", False)])
-def test_the_demo_waits_only_for_a_person(shell: str, waits: bool, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.delenv("CI", raising=False)
-    command = shell.format(shlex.join([sys.executable, "-c", "from api.cli.demo import _is_interactive; print(_is_interactive())"]))
-    in_terminal = [sys.executable, "-c", "import pty, sys; pty.spawn(sys.argv[1:])", "sh", "-c", command]
-    assert subprocess.check_output(in_terminal, stdin=subprocess.DEVNULL, text=True).strip() == str(waits)

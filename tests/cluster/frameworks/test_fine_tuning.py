@@ -13,7 +13,7 @@ import httpx
 import pytest
 
 from tests.cluster.conftest import EXAMPLES, Job, Server
-from tests.cluster.disturbing import kill_everything
+from tests.cluster.disturbing import kill_nodes_of
 from tests.keepstep.snapshot.object_store import s3_url as s3_url  # a fixture
 
 pytestmark = [pytest.mark.cluster, pytest.mark.exhaustive, pytest.mark.timeout(900)]
@@ -52,7 +52,7 @@ def test_a_model_is_fine_tuned_through_a_lost_node_and_comes_home(server: Server
     changes += ["secrets.AWS_ACCESS_KEY_ID=id-of-the-job", "secrets.AWS_SECRET_ACCESS_KEY=key-of-the-job"]
     job = Job(server, keepstep("submit", "-d", "-f", EXAMPLE / "job.yaml", *(f"--set={change}" for change in changes)).strip())
     job.wait_step(6, 600)
-    kill_everything(job, 0)
+    kill_nodes_of(job, 0)
     ended = job.wait(600)
 
     assert (ended["state"], ended["step"]) == ("SUCCEEDED", 24), ended["message"]

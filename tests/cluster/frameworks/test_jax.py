@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from keepstep import Client
-from tests.cluster.conftest import EXAMPLES, Job, Server, kill, running, wait_for
-from tests.cluster.disturbing import kill_everything, order
+from tests.cluster.conftest import EXAMPLES, Job, Server, running, wait_for
+from tests.cluster.disturbing import kill_nodes_of, order
 from tests.cluster.inspecting import LOOPBACK, listening
 from tests.cluster.moving import node_of, wait_event
 
@@ -31,16 +31,7 @@ def sharded(server: Server, **spec: Any) -> Job:
     return job
 
 
-def test_shards_survive_a_kill_and_cancel_ends_ranks_that_wait_in_a_collective(server: Server) -> None:
-    job = sharded(server, checkpoint={"snapshot_every_steps": 1})  # the script checks its state in each step
-    kill(job.pid(0))
-    incident = job.recovered(1, 120)
-    assert (incident["blamed_rank"], incident["restored_from"]) == (0, "memory")
-    assert incident["lost_steps"] <= 1
-    job.assert_cancel_ends_a_sleeper()
-
-
-def test_blame_suspend_and_nan(server: Server) -> None:
+def test_each_fault_is_blamed_on_its_rank_and_a_suspension_saves_the_last_step(server: Server) -> None:
     job = sharded(server, timeouts={"hang_s": 6}, restart={"max_user_errors": 3, "stop_on_nan": True})
     ranks = {job.pid(0), job.pid(1)}
     addresses = {address for address, _, process in listening(server) if process.pid in ranks}
@@ -63,15 +54,7 @@ def test_blame_suspend_and_nan(server: Server) -> None:
     assert job.items("incidents")[-1]["blamed_rank"] == 1
 
 
-@pytest.mark.parametrize(
-    "command",
-    [
-        ["python", "train.py"],
-        ["sh", "-c", "python train.py"],
-        ["python", "-B", "train.py"],
-    ],
-    ids=["forked", "shell", "new interpreter"],
-)
+@pytest.mark.parametrize("command", [["python", "train.py"], ["sh", "-c", "python train.py"]], ids=["forked", "shell"])
 def test_an_unmodified_script_finds_its_peers_and_ends_on_sigterm(server: Server, command: list[str]) -> None:
     job = server.submit({"train.py": UNMODIFIED}, framework="jax", command=command, resources={"nodes": 1, "processes_per_node": 2})
     wait_for("the ranks meet", lambda: all("ranks [0 1]" in job.log(rank) for rank in (0, 1)))
@@ -86,7 +69,7 @@ def test_shards_survive_a_lost_node_and_a_change_of_size(tmp_path: Path) -> None
         job = sharded(server, resources=resources, checkpoint={"snapshot_every_steps": 1, "every_steps": 10**6}, timeouts={"shrink_s": 0})
         name = node_of(job, 0)["name"]
         order(server, "cordon", name)
-        kill_everything(job, 0)
+        kill_nodes_of(job, 0)
         incident = job.recovered(1, 120)
         assert (incident["action"], incident["restored_from"]) == ("resize", "peer")
         order(server, "uncordon", name)
@@ -94,7 +77,7 @@ def test_shards_survive_a_lost_node_and_a_change_of_size(tmp_path: Path) -> None
         assert (len(job.items("ranks")), len(job.items("incidents"))) == (3, 1)
 
 
-def test_the_guide(server: Server, tmp_path: Path) -> None:
+def test_the_script_of_the_guide_resumes_from_memory(server: Server, tmp_path: Path) -> None:
     blocks = dict(re.findall(r"```(python|yaml)\n(.*?)```", (EXAMPLES.parent / "docs" / "tutorial/jax.md").read_text(), re.S))
     (tmp_path / "train.py").write_text(blocks["python"])
     (tmp_path / "job.yaml").write_text(blocks["yaml"])

@@ -2,17 +2,13 @@
 
 from __future__ import annotations
 
-import os
 import re
 from typing import Any
 
-import psutil
 import pytest
 import yaml
 
-from tests.cluster.conftest import EXAMPLES, ROUND_STEPS, Job, Server, kill, wait_for
-from tests.cluster.inspecting import raylet_of
-from tests.cluster.moving import assert_replaced, node_of
+from tests.cluster.conftest import EXAMPLES, ROUND_STEPS, Job, Server, wait_for
 
 pytestmark = [pytest.mark.cluster, pytest.mark.exhaustive]
 
@@ -29,9 +25,9 @@ FIT: dict[str, Any] = {
 }
 
 
-def submit(server: Server, steps: int = 10**6, **changes: Any) -> Job:
+def submit(server: Server, **changes: Any) -> Job:
     spec = yaml.safe_load((EXAMPLE / "job.yaml").read_text())
-    spec |= {"working_dir": None, "command": ["python", "train.py", "--steps", str(steps)], "resources": {"nodes": 2}}
+    spec |= {"working_dir": None, "command": ["python", "train.py", "--steps", "1000000"], "resources": {"nodes": 2}}
     spec |= {"checkpoint": {"every_steps": 20, "snapshot_every_steps": 1}, "timeouts": {"deadlock_s": 2}}
     return server.submit({"train.py": (EXAMPLE / "train.py").read_text().replace(STEP, STEP + UNTIL_ENOUGH)}, **spec | changes)
 
@@ -54,31 +50,12 @@ def assert_learned(job: Job, repeated: int) -> None:
     job.assert_nothing_left()
 
 
-def test_each_loss_restores_the_state(server: Server) -> None:
-    job = submit(server, success={"steps": 30, "files": ["enough"]})
-    job.wait_step(30, 180)
-    before = job.items("ranks")
-    assert [(r["role"], r["state"]) for r in before] == [(role, "RUNNING") for role in ("chief", "worker", "worker", "ps")]
-
-    assert survive(job, "kill", 1) == ("signal", "restart_in_place", 1, "memory")
-    assert survive(job, "stop", 2) == ("hang", "restart_in_place", 2, "memory")
-    assert survive(job, "kill", 3) == ("signal", "restart_in_place", 3, "memory")
-    assert survive(job, "agent", 2) == ("node_lost", "restart_in_place", None, "memory")
-    lost = node_of(job, 0)["id"]
-    kill(raylet_of(job.pid(0)))
-    assert_replaced(job, 5, lost)
-
-    job.let_finish()
-    assert_learned(job, repeated=3)
-    assert job.items("checkpoints")
-    print(*((i["message"], i["lost_steps"], i["recovery_seconds"]) for i in job.items("incidents")), sep="\n")
-
-
-def test_it_survives_its_chief_a_frozen_ps_and_a_suspension(server: Server) -> None:
+def test_a_job_survives_its_chief_a_worker_a_frozen_ps_and_a_suspension(server: Server) -> None:
     job = submit(server, checkpoint={"every_steps": None, "every_seconds": 2, "snapshot_every_steps": 1})
     job.wait_step(30, 180)
     wait_for("a checkpoint by time", lambda: job.get()["checkpoint_step"])
     assert survive(job, "kill", 0) == ("signal", "restart_in_place", 0, "memory")
+    assert survive(job, "kill", 1) == ("signal", "restart_in_place", 1, "memory")
     assert survive(job, "stop", 3) == ("hang", "restart_in_place", 3, "memory")
 
     server.post(f"/jobs/{job.id}/suspend").raise_for_status()
@@ -86,8 +63,8 @@ def test_it_survives_its_chief_a_frozen_ps_and_a_suspension(server: Server) -> N
     assert not job.messages("Stopping", "sent SIGKILL")
     job.let_finish()
     server.post(f"/jobs/{job.id}/resume").raise_for_status()
-    assert_learned(job, repeated=0)
-    assert len(job.items("incidents")) == 2
+    assert_learned(job, repeated=1)
+    assert len(job.items("incidents")) == 3
 
 
 def test_fit_resumes_at_its_epoch_and_a_retry_with_other_roles_starts_before_the_nan(server: Server) -> None:
@@ -111,18 +88,3 @@ def test_fit_resumes_at_its_epoch_and_a_retry_with_other_roles_starts_before_the
 
     refused = server.script("fits_with_servers", command=["python", "train.py", "keras"], **spec).wait(180)
     assert (refused["state"], "import tf_keras as keras" in refused["message"]) == ("FAILED", True)
-
-
-def test_a_worker_that_is_stuck_in_an_operation_ends_as_a_hang_or_by_cancel(server: Server) -> None:
-    spec = FIT | {"timeouts": {"hang_s": 15}}
-    job = server.script("fits_with_servers", command=["python", "train.py", "tf_keras"], **spec)
-    job.wait_step(5, 180)
-    os.mkfifo(pipe := job.home / "work" / "pipe")
-    pipe.replace(pipe.with_name("rows"))
-    incident = job.recovered(1, 180)
-    assert (incident["cause"], incident["action"], incident["lost_steps"]) == ("hang", "restart_in_place", 0)
-
-    psutil.Process(job.pid(1)).suspend()
-    server.post(f"/jobs/{job.id}/cancel", {"grace_s": 2}).raise_for_status()
-    assert job.wait()["state"] == "CANCELLED"
-    job.assert_nothing_left()

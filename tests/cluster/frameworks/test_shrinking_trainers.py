@@ -7,7 +7,7 @@ from itertools import chain, groupby
 import pytest
 
 from tests.cluster.conftest import Job, Server, wait_for
-from tests.cluster.disturbing import kill_everything, order
+from tests.cluster.disturbing import kill_nodes_of, order
 from tests.cluster.moving import node_of
 from tests.keepstep.group import PROGRAMS
 from tests.keepstep.shrinking import assert_same_training, read_batches, read_rows
@@ -37,8 +37,7 @@ def train_on(job: Job, ranks: int, steps: int) -> None:
     wait_for(f"{steps} steps on {ranks} ranks", lambda: count_steps() > steps, 240)
 
 
-@pytest.mark.parametrize("sharding", ["ddp", "fsdp"])
-@pytest.mark.parametrize("library", ["transformers", "lightning"])
+@pytest.mark.parametrize(("library", "sharding"), [("transformers", "fsdp"), ("lightning", "ddp")])
 def test_two_nodes_then_one_then_two_train_the_same(server: Server, library: str, sharding: str) -> None:
     job = submit(server, library, sharding, "waits")
     train_on(job, ranks=2, steps=7)
@@ -47,7 +46,7 @@ def test_two_nodes_then_one_then_two_train_the_same(server: Server, library: str
     (free,) = {node["name"] for node in server.get("/nodes")["items"]} - {kept, lost}
     order(server, "cordon", free)
     order(server, "cordon", lost)
-    kill_everything(job, 1)
+    kill_nodes_of(job, 1)
     train_on(job, ranks=1, steps=STEPS_PER_EPOCH + 1)
     order(server, "uncordon", free)
     train_on(job, ranks=2, steps=2)

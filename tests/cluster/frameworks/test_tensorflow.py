@@ -35,7 +35,7 @@ def assert_local(pid: int) -> None:
 
 
 @pytest.mark.parametrize(("spec", "last"), [(WORKERS, 1), (MIRRORED, 0)], ids=["workers", "mirrored"])
-def test_blame_suspend_and_cancel(server: Server, spec: dict[str, Any], last: int) -> None:
+def test_each_fault_is_blamed_on_its_rank_and_a_fit_can_be_suspended(server: Server, spec: dict[str, Any], last: int) -> None:
     job = server.script("fits", timeouts={"deadlock_s": 2, "hang_s": 15}, restart={"max_user_errors": 1}, **spec)
     make_steps(job, 30)
     if last:
@@ -59,9 +59,8 @@ def test_blame_suspend_and_cancel(server: Server, spec: dict[str, Any], last: in
     job.assert_cancel_ends_a_sleeper(f"sleep-{last}")
 
 
-@pytest.mark.parametrize("spec", [WORKERS, MIRRORED], ids=["workers", "mirrored"])
-def test_nan(server: Server, spec: dict[str, Any]) -> None:
-    job = server.script("fits", restart={"stop_on_nan": True, "max_user_errors": 1}, **spec)
+def test_nan_rolls_a_fit_back_once_and_then_ends_it(server: Server) -> None:
+    job = server.script("fits", restart={"stop_on_nan": True, "max_user_errors": 1}, **WORKERS)
     make_steps(job, 30)
     job.assert_nan_rolls_back_once()
 

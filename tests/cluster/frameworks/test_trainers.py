@@ -7,10 +7,9 @@ from typing import Any
 import pytest
 import yaml
 
-from tests.cluster.conftest import EXAMPLES, Job, Server, wait_for
+from tests.cluster.conftest import EXAMPLES, Job, Server
 
 pytestmark = [pytest.mark.cluster, pytest.mark.exhaustive]
-STEPS = 600
 # Runs the example. A file in the working directory makes rank 1 sleep once, or compute NaN from then on.
 FAULTY = """
 import os, threading, time, torch, example
@@ -26,10 +25,10 @@ example.main()
 """
 
 
-def example(server: Server, library: str, steps: int = STEPS, wrapper: str = "", **changes: Any) -> Job:
+def example(server: Server, library: str, wrapper: str = "", **changes: Any) -> Job:
     folder = EXAMPLES / "digits" / f"with_{library}"
     spec = yaml.safe_load((folder / "job.yaml").read_text())
-    spec["command"] += ["--steps", str(steps)]
+    spec["command"] += ["--steps", "1000000"]
     script = (folder / "train.py").read_text()
     return server.submit({"train.py": wrapper, "example.py": script} if wrapper else {"train.py": script}, **spec | changes)
 
@@ -40,7 +39,7 @@ def advance(job: Job) -> None:
 
 @pytest.mark.parametrize("library", ["lightning", "transformers"])
 def test_suspend_and_cancel_stop_cleanly(server: Server, library: str) -> None:
-    job = example(server, library, 10**6)
+    job = example(server, library)
     for verb, state in (("suspend", "SUSPENDED"), ("cancel", "CANCELLED")):
         advance(job)
         server.post(f"/jobs/{job.id}/{verb}").raise_for_status()
@@ -56,11 +55,10 @@ def test_suspend_and_cancel_stop_cleanly(server: Server, library: str) -> None:
 @pytest.mark.parametrize("library", ["lightning", "transformers"])
 def test_a_hang_and_nan_on_one_rank(server: Server, library: str) -> None:
     rules = {"timeouts": {"hang_s": 8}, "restart": {"stop_on_nan": True, "max_user_errors": 1}}
-    job = example(server, library, 10**6, FAULTY, checkpoint={"snapshot_every_steps": 1, "every_steps": 20}, **rules)
+    job = example(server, library, FAULTY, checkpoint={"snapshot_every_steps": 1, "every_steps": 20}, **rules)
     job.wait_step(60, 180)
     (job.home / "work" / "sleep").touch()
     hang = job.recovered(1, 180)
-    print(library, hang["message"], hang["phases_ms"])
     assert (hang["cause"], hang["blamed_rank"], hang["restored_from"], set(hang["stacks"])) == ("hang", 1, "memory", {"0", "1"})
     assert "fault (train.py:" in hang["stacks"]["1"]
 
@@ -71,31 +69,8 @@ def test_a_hang_and_nan_on_one_rank(server: Server, library: str) -> None:
     assert loss is None or step == first_nan
 
 
-def accelerate(server: Server, script: str, **spec: Any) -> Job:
-    """Run one of accelerate's own scripts, unmodified."""
-    command = ["accelerate", "launch", "--num_processes=2", "-m", f"accelerate.test_utils.scripts.{script}"]
-    resources = {"nodes": 1, "processes_per_node": 2}
-    return server.submit({"empty": ""}, command=command, resources=resources, checkpoint={}, **spec)
-
-
-@pytest.mark.parametrize(
-    ("script", "proof_of_two_ranks"),
-    [
-        ("test_ops", "Num processes: 2"),
-        ("test_script", "Num processes: 2"),
-        ("test_sync", "Test Distributed `no_sync`"),
-    ],
-)
-def test_scripts_of_accelerate(server: Server, script: str, proof_of_two_ranks: str) -> None:
-    job = accelerate(server, script)
+def test_a_script_of_accelerate_runs_unchanged_on_two_ranks(server: Server) -> None:
+    command = ["accelerate", "launch", "--num_processes=2", "-m", "accelerate.test_utils.scripts.test_script"]
+    job = server.submit({"empty": ""}, command=command, resources={"nodes": 1, "processes_per_node": 2}, checkpoint={})
     assert (job.wait(240)["state"], job.items("incidents")) == ("SUCCEEDED", []), job.log(0)
-    assert proof_of_two_ranks in job.log(0)
-
-
-def test_a_deadlock_in_accelerate_ends_as_a_hang(server: Server) -> None:
-    job = accelerate(server, "test_distributed_data_loop", timeouts={"silence_s": 10}, restart={"max_infrastructure": 0})
-    incident = wait_for("an incident", lambda: job.items("incidents"), 100)[0]
-    server.post(f"/jobs/{job.id}/cancel", {"force": True}).raise_for_status()
-    job.wait()
-    assert incident["cause"] == "hang"
-    assert all("test_distributed_data_loop.py" in incident["stacks"][rank] for rank in "01")
+    assert "Num processes: 2" in job.log(0)

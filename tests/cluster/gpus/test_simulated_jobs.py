@@ -7,19 +7,24 @@ devices from SIMULATED_DEVICES. The demo's test covers GPUs that the server assi
 from __future__ import annotations
 
 import os
+import re
 import subprocess
 import sys
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 
-from tests.accelerators.devices import SIMULATED, skip_without_compiler
-from tests.cluster import held_jobs
-from tests.cluster.conftest import Server, kill
-from tests.cluster.held_jobs import RANK_DIES_AT
+from tests.accelerators.devices import PROGRAMS, SIMULATED, skip_without_compiler
+from tests.cluster.conftest import Job, Server, kill, wait_for, weights
+from tests.cluster.disturbing import kill_nodes_of
+from tests.keepstep.warm import Warm
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 DEVICES = SIMULATED | {"SIMULATED_DEVICES": "0,1,2,3", "ACCELERATE_USE_CPU": "false"}
+JOBS = PROGRAMS / "jobs"
+RANK_DIES_AT = 4  # in the first epoch
+NODE_DIES_AT = 8  # in the second
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -29,23 +34,44 @@ def _compiled_device(pytestconfig: pytest.Config) -> None:
         subprocess.check_call([sys.executable, "-c", "import torch"], env=os.environ | SIMULATED)
 
 
-@pytest.mark.exhaustive
-def test_ddp_on_two_devices_of_a_node_survives_the_loss_of_a_rank(server: Server, tmp_path: Path) -> None:
-    job = held_jobs.submit(server, "with_torch.py", 1, WRAPPER="ddp", HOLDS=str(RANK_DIES_AT), **DEVICES)
-    held_jobs.wait_held(job, RANK_DIES_AT)
-    kill(job.pid(1))
-    held_jobs.assert_undisturbed(job, "with_torch.py", tmp_path, WRAPPER="ddp", **DEVICES)
-    assert held_jobs.recoveries(job) == [("signal", "memory")]
-    assert job.items("incidents")[0]["lost_steps"] <= 2  # the interrupted step, and one to verify the resume
+def wait_until_held(job: Job, step: int) -> None:
+    """The ranks wait inside that step for their kill, so that the machine's speed does not decide where it hits."""
+
+    def is_held() -> bool:
+        assert job.get()["state"] != "FAILED", job.log(0) + job.log(1)
+        return len(list((job.home / "work").glob(f"held-{step}-*"))) == 2
+
+    wait_for(f"both ranks are in step {step}", is_held, 180)
+
+
+def train_undisturbed(script: str, home: Path) -> str:
+    """Return the weights of a run that has no server, no snapshots and no kills."""
+    with closing(Warm(home, str(JOBS / script), **DEVICES)) as plain:
+        plain.run(None, 2, "", [0, 0])
+        (digest,) = re.findall(r"^weights=(\w+)$", plain.text(0), re.M)
+    return digest
 
 
 @pytest.mark.parametrize(
-    ("script", "wrapper"),
+    "script",
     [
-        pytest.param("with_torch.py", "fully_shard", id="fully_shard"),
-        pytest.param("with_lightning.py", "", id="lightning", marks=pytest.mark.exhaustive),
-        pytest.param("with_transformers.py", "", id="transformers", marks=pytest.mark.exhaustive),
+        "with_torch.py",
+        pytest.param("with_lightning.py", marks=pytest.mark.exhaustive),
+        pytest.param("with_transformers.py", marks=pytest.mark.exhaustive),
     ],
 )
-def test_a_job_survives_the_loss_of_a_rank_and_a_node(server: Server, tmp_path: Path, script: str, wrapper: str) -> None:
-    held_jobs.assert_survives_a_lost_rank_and_node(server, script, tmp_path, WRAPPER=wrapper, **DEVICES)
+def test_a_job_survives_the_loss_of_a_rank_and_a_node(server: Server, tmp_path: Path, script: str) -> None:
+    env = DEVICES | {"HOLDS": f"{RANK_DIES_AT} {NODE_DIES_AT}"}
+    files = {"train.py": (JOBS / script).read_text(), "held.py": (JOBS / "held.py").read_text()}
+    job = server.submit(files, env=env, checkpoint={"snapshot_every_steps": 1, "every_steps": 1000})
+    wait_until_held(job, RANK_DIES_AT)
+    kill(job.pid(1))
+    wait_until_held(job, NODE_DIES_AT)
+    job.recovered(1)
+    kill_nodes_of(job, 0)
+
+    assert job.wait(180)["state"] == "SUCCEEDED", job.log(0) + job.log(1)
+    assert [(each["cause"], each["restored_from"]) for each in job.items("incidents")] == [("signal", "memory"), ("node_lost", "peer")]
+    assert not {"StateNotSaved", "StateChanged", "ResumeDiffers"} & set(job.reasons())
+    assert weights(job) == train_undisturbed(script, tmp_path)
+    job.assert_nothing_left()

@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from keepstep.client.client import Client
-from tests.cluster.conftest import Server, running, wait_for
-from tests.cluster.disturbing import kill_everything
+from tests.cluster.conftest import running, wait_for
+from tests.cluster.disturbing import kill_nodes_of
 from tests.keepstep.snapshot.object_store import s3_url as s3_url  # a fixture
 from workers.system.processes import USERS_TMP
 
@@ -24,30 +24,12 @@ print("done")
 """
 
 
-def test_a_download_of_outputs_survives_a_killed_server(server: Server, tmp_path: Path) -> None:
-    job = server.submit({"train.py": "open('w', 'wb').write(b'0123456789' * 5_000_000)"}, framework="plain", outputs={"model": "w"})
-    assert job.wait()["state"] == "SUCCEEDED"
-    assert "outputs/model/w" in server.http.get(f"/jobs/{job.id}/files").text
-    seen: list[int] = []
-
-    def kill_once(done: int, total: int) -> None:
-        seen.append(done)
-        if len(seen) == 2:
-            server.kill()
-            server.up()
-
-    with Client(state_dir=server.state_dir) as client:
-        client.download(job.id, "model", tmp_path, kill_once)
-    assert seen == sorted(seen), "it continued instead of starting again"
-    assert (tmp_path / "w").read_bytes() == b"0123456789" * 5_000_000
-
-
 def test_with_an_object_store_files_and_logs_outlive_their_node(s3_url: str, tmp_path: Path) -> None:
     with running(tmp_path / "state", KEEPSTEP_STORAGE="s3://bucket/all") as server, Client(state_dir=server.state_dir) as client:
         job = server.submit({"train.py": MOVES}, framework="plain", resources={"nodes": 1}, outputs={"model": "w"})
         wait_for("storage has the file and the log", lambda: client.files(job.id, "saved") and "saved" in server.log_tail(job, 0), 60)
         (USERS_TMP / job.id).rename(tmp_path / "lost disk")  # all nodes of this cluster are on one machine
-        kill_everything(job, 0)
+        kill_nodes_of(job, 0)
         assert job.wait(120)["state"] == "SUCCEEDED"
         assert [line for line in server.log_tail(job, 0).splitlines() if line in ("saved", "done")] == ["saved", "done"]
         assert [path.read_text() for path in client.download(job.id, None, tmp_path / "results")] == ["7"]

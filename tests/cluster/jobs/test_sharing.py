@@ -48,33 +48,32 @@ def kill_server_once(site: Server, what: str, check: Callable[[], Any]) -> None:
     site.up()
 
 
-@pytest.mark.parametrize("each", [2, 15])
-def test_a_project_gets_its_quota_back_and_its_victims_lose_nothing_although_the_server_dies(site: Server, each: int) -> None:
-    borrowers = [submit(site, "vision", 2.0 if number < 4 else 0.02) for number in range(max(4, each))]
-    for job in borrowers[:4]:
+def test_a_project_gets_its_quota_back_and_its_victims_lose_nothing_although_the_server_dies(site: Server) -> None:
+    borrowers = [submit(site, "vision", 2.0) for _ in range(4)]
+    for job in borrowers:
         job.wait_step(2, 240)
     assert used(site) == {"speech": 0, "vision": 4}
     plan = site.post("/jobs/plan", borrowers[0].get()["spec"] | {"project": "speech"}).json()
     assert "of project vision saves and waits" in plan["message"], plan
     owners = [submit(site, "speech", 2.0)]
     kill_server_once(site, "the claim", lambda: owners[0].messages("Preempting"))
-    kill_server_once(site, "the victim's checkpoint", lambda: any(job.items("checkpoints") for job in borrowers[2:4]))
-    owners += [submit(site, "speech", 0.02 if number else 2.0) for number in range(each - 1)]
+    kill_server_once(site, "the victim's checkpoint", lambda: any(job.items("checkpoints") for job in borrowers[2:]))
+    owners.append(submit(site, "speech", 2.0))
 
     def is_giving_way(job: Job) -> bool:
         return "giving up nodes" in job.get()["message"] or "Preempted" in job.reasons()
 
-    kill_server_once(site, "the next victim's pause", lambda: all(map(is_giving_way, borrowers[2:4])))
+    kill_server_once(site, "the next victim's pause", lambda: all(map(is_giving_way, borrowers[2:])))
     wait_for("both projects have their quota", lambda: used(site)["speech"] >= 2 and used(site)["vision"] <= 2, 120)
 
     jobs = borrowers + owners
-    for job in (*borrowers[:4], *owners[:2]):
+    for job in jobs:
         wait_for("its folder", (job.home / "work").exists)
         (job.home / "work" / "hurry").touch()
     assert [(job.wait(600)["state"], job.items("incidents")) for job in jobs] == [("SUCCEEDED", [])] * len(jobs)
-    assert [job.get()["attempt"] > 1 for job in borrowers[:4]] == [False, False, True, True]
+    assert [job.get()["attempt"] > 1 for job in borrowers] == [False, False, True, True]
     assert len({(job.home / "work" / "weights").read_text() for job in jobs}) == 1
-    for job in borrowers[2:4]:
+    for job in borrowers[2:]:
         assert len((job.home / "work" / "samples").read_text().splitlines()) in (STEPS, STEPS + 1)  # one may verify the resume
         job.assert_nothing_left()
 

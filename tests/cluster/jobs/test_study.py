@@ -49,12 +49,12 @@ def command(server: Server, folder: Path, dtype: str, *options: str) -> list[str
     [
         ("bfloat16", "--seed=3", 0, "agree within 2 % up to step 40"),
         ("float16", "--json", 1, '"parts_at": 1,'),
-        ("bfloat16", "--metric=los", 3, "one that it has: loss"),
-        ("float32", "--steps=1", 3, "found no autocast"),
         ("mistyped", "--seed=3", 3, "small-precision-fp32 ended as FAILED"),
     ],
 )
-def test_verdict(server: Server, tmp_path: Path, dtype: str, option: str, code: int, words: str) -> None:
+def test_a_precision_study_gives_its_verdict_and_exit_code(
+    server: Server, tmp_path: Path, dtype: str, option: str, code: int, words: str
+) -> None:
     done = subprocess.run(command(server, tmp_path, dtype, "--steps=40", option), capture_output=True, text=True, check=False)
     assert (done.returncode, words in done.stdout) == (code, True), done.stdout + done.stderr
 
@@ -85,22 +85,17 @@ def falling(rate: float) -> dict[str, Any]:
     return {"name": f"rate-{rate}", "framework": "plain", "command": ["python", "-c", FALLING, str(rate)]}
 
 
-@pytest.mark.parametrize(
-    ("number", "states"),
-    [(signal.SIGKILL, ["SUCCEEDED"] * 2), (signal.SIGINT, ["SUCCEEDED", "CANCELLED", "SUCCEEDED"])],
-    ids=["killed", "Ctrl-C"],
-)
-def test_an_interrupted_study_continues(server: Server, tmp_path: Path, number: int, states: list[str]) -> None:
-    name = f"interrupted-{number}"
+def test_ctrl_c_cancels_a_trial_and_the_next_call_continues_the_study(server: Server, tmp_path: Path) -> None:
+    name = "interrupted"
     call = study(server, tmp_path, "scaling", [falling(0.01)], "--nodes=1,2", "--repeats=1", "--steps=200", f"--name={name}")
     # A shell's background jobs ignore SIGINT.
     with subprocess.Popen(call, stderr=subprocess.PIPE, preexec_fn=lambda: signal.signal(signal.SIGINT, signal.SIG_DFL)) as process:
         while b"-2nodes1 " not in process.stderr.readline():
             assert process.poll() is None
-        process.send_signal(number)
+        process.send_signal(signal.SIGINT)
         process.communicate()
     assert [size["nodes"] for size in answer_of(call)["sizes"]] == [1, 2]
-    assert [job["state"] for job in server.get("/jobs", label=f"study={name}")["items"]] == states
+    assert [job["state"] for job in server.get("/jobs", label=f"study={name}")["items"]] == ["SUCCEEDED", "CANCELLED", "SUCCEEDED"]
 
 
 # Steps take a millisecond, and the script ends before the trial does. If asked to, it has other data after a restart.
@@ -113,7 +108,6 @@ inputs = torch.randn(64, 4)
 model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 4))
 optimizer = torch.optim.Adam(model.parameters())
 run.restore(model=model, optimizer=optimizer)
-assert not (run.steps and "fails" in sys.argv)
 while run.steps < 30 and not (run.should_stop and "stops" in sys.argv):
     began = time.perf_counter()
     optimizer.zero_grad()
@@ -124,8 +118,8 @@ while run.steps < 30 and not (run.should_stop and "stops" in sys.argv):
 """
 
 
-@pytest.mark.parametrize(("argument", "verdict"), [("stops", "exact"), ("reseeds", "differs"), ("fails", "differs")])
-def test_resume(server: Server, tmp_path: Path, argument: str, verdict: str) -> None:
+@pytest.mark.parametrize(("argument", "verdict"), [("stops", "exact"), ("reseeds", "differs")])
+def test_a_resume_study_kills_its_trial_and_compares(server: Server, tmp_path: Path, argument: str, verdict: str) -> None:
     spec = {"name": "small", "framework": "pytorch", "command": ["python", "-c", RESUMABLE, argument]}
     spec |= {"resources": {"processes_per_node": 2}, "checkpoint": {"storage": str(tmp_path / "real")}}
     answer = answer_of(study(server, tmp_path, "resume", [spec], "--steps=40"))

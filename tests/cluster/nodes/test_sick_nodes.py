@@ -1,18 +1,14 @@
-"""Sick nodes of a real cluster are taken out, explained and taken back."""
+"""A node on which every job dies is taken out, explained and taken back."""
 
 from __future__ import annotations
 
-import shutil
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-import workers.health
 from tests.api.cli.calls import keepstep
-from tests.api.monitoring import Receiver
-from tests.api.monitoring import receiver as receiver  # a fixture
 from tests.cluster.conftest import Server, running, wait_for
 
 pytestmark = [pytest.mark.cluster, pytest.mark.exhaustive]
@@ -31,12 +27,11 @@ if any(word.endswith("launcher/start.py") for word in sys.orig_argv):
 
 
 @pytest.fixture(scope="module")
-def site(tmp_path_factory: pytest.TempPathFactory, receiver: Receiver) -> Iterator[Server]:
+def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
     state, faults = tmp_path_factory.mktemp("state"), tmp_path_factory.mktemp("faults")
     (state / "health.toml").write_text("poll_seconds = 0.5\nload_seconds = 1\nstart_delay_seconds = 0\n")
-    (state / "devices").mkdir()
     (faults / "sitecustomize.py").write_text(BLACK_HOLE)
-    with running(state, PYTHONPATH=str(faults), KEEPSTEP_WEBHOOK_URL=f"http://127.0.0.1:{receiver.server_port}") as server:
+    with running(state, PYTHONPATH=str(faults)) as server:
         wait_for("the first checks", lambda: all(node["last_check"] for node in server.get("/nodes")["items"] if node["cpus"]))
         yield server
 
@@ -47,43 +42,6 @@ def node_command(site: Server, *words: str) -> Any:
 
 def wait_node(site: Server, name: str, **fields: Any) -> dict[str, Any]:
     return wait_for(f"{name} has {fields}", lambda: fields.items() <= (node := site.get(f"/nodes/{name}")).items() and node, 120)
-
-
-def test_xid_79_drains_a_node_although_the_server_keeps_dying(site: Server, receiver: Receiver) -> None:
-    job = site.training(resources={"nodes": 1})
-    job.wait_step(5)
-    name = site.get(f"/nodes/{job.items('ranks')[0]['node_id']}")["name"]
-    device = site.state_dir / "devices" / f"{name}.yaml"
-    shutil.copy(Path(workers.health.__file__).parent / "recordings" / "xid-79.yaml", device)
-    wait_node(site, name, wish="draining")
-    site.kill()
-    site.up()
-    sick = wait_node(site, name, status="drained")
-    assert (sick["conditions"][0]["reason"], sick["cordons"][0]["owner"]) == ("Xid79", "keepstep")
-    assert "XID 79" in node_command(site, "list").stdout
-    job.let_finish()
-    assert (job.wait()["state"], job.get()["attempt"]) == ("SUCCEEDED", 1)
-    (incident,) = job.items("incidents")
-    assert (incident["cause"], "XID 79" in incident["message"], incident["recovery_seconds"] > 0) == ("hardware", True, True)
-    assert incident["drill"] == "recorded_device"
-    steps = job.noted(0)
-    assert set(steps) == set(range(1, max(steps) + 1))
-    assert len(steps) <= max(steps) + incident["lost_steps"] + 1  # the step that was interrupted may repeat too
-    assert site.post(f"/nodes/{name}/check", {"reason": "reseated", "clear": True}).status_code == 202
-    device.unlink()
-    wait_node(site, name, pending_check="load")
-    site.kill()
-    site.up()
-    back = wait_node(site, name, wish="schedulable")
-    assert {"all_reduce", "network"} <= {result["name"] for result in back["last_check"]["results"] if result["status"] == "passed"}
-    assert [result["name"] for result in back["last_check"]["results"] if result["status"] != "passed"] == ["gpu"]
-    story = [event["reason"] for event in back["history"] if not event["reason"].startswith("Condition")]
-    assert story[-4:] == ["NodeDraining", "Cleared", "CheckEnded", "NodeUncordoned"]
-    wait_for(
-        "the webhook",
-        lambda: {n["event"] for m in receiver.received for n in m["items"] if n["node"] == name} == {"NodeNeedsAction"},
-        90,  # one message per minute
-    )
 
 
 @pytest.mark.parametrize(

@@ -8,7 +8,7 @@ import time
 import pytest
 
 from tests.cluster.conftest import FINAL, Job, Server, weights
-from tests.cluster.disturbing import Fault, inject
+from tests.cluster.disturbing import inject
 
 pytestmark = [pytest.mark.cluster, pytest.mark.exhaustive]
 
@@ -36,12 +36,12 @@ def test_no_evaluation_is_lost(server: Server, undisturbed: tuple[str, set[str]]
     rng = random.Random(seed)
     job = evaluating(server)
     job.wait_step(1)
-    faults = [Fault(0, rng.choice(["kill", "kill", "both", "stop", "coordinator"]), rng.randrange(2)) for _ in range(rng.randint(2, 4))]
-    for fault in faults:
+    faults = [(rng.choice(["kill", "kill", "both", "stop", "coordinator"]), rng.randrange(2)) for _ in range(rng.randint(2, 4))]
+    for fault, rank in faults:
         time.sleep(rng.uniform(0.0, 2.0))
         if job.get()["state"] in FINAL:
             break
-        inject(job, fault)
+        inject(job, fault, rank)
     ended = job.wait(200)
     assert (ended["state"], ended["attempt"], ended["message"]) == ("SUCCEEDED", 1, "all 2 ranks exited with code 0"), faults
     assert (weights(job), evaluations(job)) == undisturbed, faults

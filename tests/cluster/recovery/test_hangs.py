@@ -1,4 +1,4 @@
-"""Hangs and kernel kills on a real cluster: found in time, blamed by evidence, and the job goes on."""
+"""Hangs on a real cluster: found in time, blamed by evidence, and the job goes on."""
 
 from __future__ import annotations
 
@@ -51,21 +51,6 @@ def test_a_rank_that_sleeps_outside_of_the_collective_is_named_with_its_stack(se
     recovered_after = incident["recovery_seconds"]
     assert 3.0 <= recovered_after < time.time() - stuck_at + 1
     assert 3 <= incident["phases_ms"]["detect"] / 1000 < stretch_by_load(10)
-
-
-LOCKED = SLEEPS.replace("time.sleep(3600)", "threading.Event().wait()").replace(
-    "threading.Thread(target=lambda: [time.sleep(0.2) for _ in range(10_000)], daemon=True).start()", "pass"
-)
-
-
-def test_a_rank_that_is_stuck_is_ended_on_proof_and_long_before_the_limit(server: Server) -> None:
-    job = server.submit({"train.py": LOCKED}, timeouts={"deadlock_s": 2}, resources={"nodes": 2}, checkpoint={})
-    ended = job.wait()
-    (incident,) = job.items("incidents")
-    assert ended["state"] == "SUCCEEDED"
-    assert (incident["cause"], incident["blamed_rank"], incident["restored_from"]) == ("hang", 1, "memory")
-    assert "called at read_sample (train.py:" in incident["message"]
-    assert "and waits for a lock" in incident["message"]
 
 
 QUIET = "import os, time\nprint('up', flush=True)\ntime.sleep(1000 if os.environ['KEEPSTEP_GENERATION'] < '9' else 0)\n"

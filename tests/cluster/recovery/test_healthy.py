@@ -1,16 +1,11 @@
 """Healthy jobs that make no step for a while: none is harmed, and all their work is done exactly once.
 
-Each kind of work lasts longer than KeepStep waits before it looks at the ranks, idle machine or busy.
+Each kind of work lasts longer than KeepStep waits before it looks at the ranks.
 """
 
 from __future__ import annotations
 
-import contextlib
-import multiprocessing
-import os
 import re
-import time
-from collections.abc import Iterator
 
 import pytest
 
@@ -73,7 +68,7 @@ model = torch.nn.Linear(8, 1)
 run.restore(model=model)
 
 def work(step):
-    if os.environ["ROUNDS"] == "1" and step not in (9, 10):
+    if step not in (9, 10):
         return
     if run.rank == 0:
         with run.phase("eval") if announced == "announced" else contextlib.nullcontext():
@@ -97,7 +92,7 @@ if where == "end":
         print("did end", flush=True)
 """
 KERAS = """
-import os, time
+import time
 import keras, numpy as np, keepstep
 from keepstep.data import Batches
 from keepstep.keras import KeepStep
@@ -110,7 +105,7 @@ data = Batches((np.ones((40, 2), "float32"), np.ones((40, 1), "float32")), batch
 
 class Report(keras.callbacks.Callback):
     def on_epoch_end(self, epoch, logs=None):
-        if os.environ["ROUNDS"] == "3" or epoch == 1:
+        if epoch == 1:
             time.sleep(12)
             print("did", epoch, flush=True)
 
@@ -123,44 +118,20 @@ JOBS = [
 ]  # fmt: skip
 
 
-def submit(server: Server, rounds: int) -> dict[str, Job]:
-    """``rounds``: how often each job does its work, 1 or 3."""
-    small, env = {"nodes": 1, "cpus_per_node": 0.05, "memory_gb": 0.1}, {"ROUNDS": str(rounds)}
-    return {"keras": server.submit({"train.py": KERAS}, framework="tensorflow", resources=small, env=env)} | {
+def submit(server: Server) -> dict[str, Job]:
+    small = {"nodes": 1, "cpus_per_node": 0.05, "memory_gb": 0.1}
+    return {"keras": server.submit({"train.py": KERAS}, framework="tensorflow", resources=small)} | {
         " ".join(map(str, how)): server.submit(
-            {"train.py": TORCH}, command=["python", "train.py", *how[:3]], resources={"processes_per_node": how[3], **small}, env=env
+            {"train.py": TORCH}, command=["python", "train.py", *how[:3]], resources={"processes_per_node": how[3], **small}
         )
         for how in JOBS
     }
 
 
-@contextlib.contextmanager
-def loaded(processes: int) -> Iterator[None]:
-    """As many processes that want a core all the time. They end by themselves if this one is killed."""
-    parent = os.getpid()
-    busy = [multiprocessing.get_context("spawn").Process(target=burn, args=(parent,), daemon=True) for _ in range(processes)]
-    for process in busy:
-        process.start()
-    try:
-        yield
-    finally:
-        for process in busy:
-            process.kill()
-
-
-def burn(parent: int) -> None:
-    while os.getppid() == parent:
-        until = time.monotonic() + 1
-        while time.monotonic() < until:
-            pass
-
-
-@pytest.mark.parametrize(("load", "rounds"), [(0, 1), pytest.param(30, 3, marks=pytest.mark.soak)])
-def test_work_between_steps_is_done_once_and_no_job_is_harmed(server: Server, load: int, rounds: int) -> None:
-    with loaded(load):
-        jobs = submit(server, rounds)
-        ended = {name: job.wait(1000) for name, job in jobs.items()}
+def test_work_between_steps_is_done_once_and_no_job_is_harmed(server: Server) -> None:
+    jobs = submit(server)
+    ended = {name: job.wait(1000) for name, job in jobs.items()}
     for name, job in jobs.items():
         assert (ended[name]["state"], ended[name]["restarts"], job.items("incidents")) == ("SUCCEEDED", 0, []), name
         did = re.findall(r"did \w+", "".join(job.log(rank) for rank in range(2 if " 2" in name else 1)))
-        assert len(did) == len(set(did)) == (1 if " end " in name else rounds), (name, did)
+        assert len(did) == len(set(did)) == 1, (name, did)

@@ -15,7 +15,7 @@ import pytest
 
 from keepstep.protocol.node_files import NodeFiles
 from tests.cluster.conftest import Job, Server, agent_of, running, wait_for
-from tests.cluster.disturbing import Fault, inject, kill_everything, kill_nodes_of, send
+from tests.cluster.disturbing import inject, kill_nodes_of, send
 from tests.cluster.moving import assert_replaced, node_of
 from tests.cluster.sharding import (
     RECOVERY_S,
@@ -50,8 +50,8 @@ def living(kill: Kill) -> Kill:
 LOCAL_KILLS: dict[str, Kill] = {
     "rank": lambda job, rank: send(job, rank, signal.SIGKILL),
     "agent": living(lambda job, rank: agent_of(job.pid(rank)).kill()),
-    "node": living(kill_everything),
-    "coordinator": lambda job, rank: inject(job, Fault(0, "coordinator", rank)),
+    "node": living(kill_nodes_of),
+    "coordinator": lambda job, rank: inject(job, "coordinator", rank),
 }
 
 
@@ -97,7 +97,7 @@ def test_flipped_bits_and_two_nodes_of_one_group(tmp_path: Path) -> None:
 
     def damage_parity() -> None:
         flip_bits(job, 0, "parity*")
-        kill_everything(job, 1)
+        kill_nodes_of(job, 1)
 
     with running(tmp_path, nodes=6) as server:
         job = sharded(server, 4, 100, checkpoint={"snapshot_every_steps": 1, "every_steps": 10})
@@ -113,7 +113,7 @@ def test_a_job_on_16_nodes_survives_the_loss_of_one(tmp_path: Path) -> None:
     with running(tmp_path, nodes=17) as server:
         job = sharded(server, 16, 8, env={"STEP_S": "3"}, resources={"spare_nodes": 1})
         lost = node_of(job, 5)["id"]
-        kill_everything(job, 5)
+        kill_nodes_of(job, 5)
         job.recovered(1, RECOVERY_S)
         assert_replaced(job, 1, lost)
         ended = end_training(job)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.cluster.conftest import Job, Server, kill, wait_for
-from tests.cluster.disturbing import kill_everything, verb
+from tests.cluster.disturbing import kill_nodes_of, verb
 
 pytestmark = [pytest.mark.cluster, pytest.mark.exhaustive]
 SCRIPT = """import os, sys, time, torch
@@ -35,7 +35,7 @@ def test_a_kill_a_suspension_a_lost_node_and_a_retry_each_go_on(server: Server) 
     job.wait_state("SUSPENDED")
     verb(server, job.id, "resume")
     await_epoch(3)
-    kill_everything(job, 0)
+    kill_nodes_of(job, 0)
     await_epoch(4)
     verb(server, job.id, "cancel")
     job.wait()

@@ -1,4 +1,4 @@
-"""Reports metrics that show which process made each step, until step $STEPS or until the file ``enough`` exists."""
+"""Reports a loss that shows its step and rank, until step $STEPS or until the file ``enough`` exists."""
 
 import os
 import time
@@ -14,4 +14,4 @@ while str(run.steps) != os.environ.get("STEPS") and not os.path.exists("enough")
     total = total + 2
     if os.environ["FAULT"] == str(run.steps) and run.rank == 0:  # another rank may be ahead, and would cut this one's curve short
         raise ValueError("a bug")
-    run.step(total=total, loss=total[0] + run.rank, generation=int(os.environ["KEEPSTEP_GENERATION"]))
+    run.step(total=total, loss=total[0] + run.rank)

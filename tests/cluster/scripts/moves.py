@@ -23,13 +23,9 @@ try:
 except BlockingIOError:
     Path("beside").touch()
 
-broken_gpu = Path("broken-" + os.environ["KEEPSTEP_GROUP"].partition("@")[0].rpartition(".")[2])  # by the index of this node
-if broken_gpu.exists():
-    time.sleep(20)  # a recorded fault takes seconds to reach the monitor, and a second failure without it ends the attempt
-    raise RuntimeError("No CUDA GPUs are available")
-flaky, slow = (Path(broken_gpu.name.replace("broken", flaw)) for flaw in ("flaky", "slow"))
+node_index = os.environ["KEEPSTEP_GROUP"].partition("@")[0].rpartition(".")[2]
+flaky, slow = Path(f"flaky-{node_index}"), Path(f"slow-{node_index}")
 run = keepstep.start()
-assert str(run.world_size) != os.environ.get("BAD_SIZE"), "the batch does not fit"
 torch.manual_seed(0)
 inputs = torch.randn(242, 8)  # the last batch has 2 samples: too few for three ranks, enough for one
 network = nn.Sequential(nn.Linear(8, 16), nn.Unflatten(1, (4, 4)), nn.BatchNorm1d(4), nn.Flatten(), nn.Dropout(), nn.Linear(16, 1))
@@ -37,7 +33,7 @@ model = nn.parallel.DistributedDataParallel(network)
 optimizer = torch.optim.AdamW(model.parameters())
 data = Batches(len(inputs), 24)
 torch.manual_seed(1 + run.rank)
-run.restore(model=model, optimizer=optimizer, data=data, elastic="ELASTIC" in os.environ)
+run.restore(model=model, optimizer=optimizer, data=data)
 first_step = run.steps
 
 with open("samples", "a", buffering=1) as notes:
@@ -45,7 +41,7 @@ with open("samples", "a", buffering=1) as notes:
         time.sleep(0 if Path("hurry").exists() else float(os.environ.get("STEP_S", "0.1")))
         if slow.exists():
             time.sleep(0.6)
-        if broken_gpu.exists() or (flaky.exists() and run.steps >= first_step + 8):
+        if flaky.exists() and run.steps >= first_step + 8:
             raise RuntimeError("CUDA error: unspecified launch failure")
         optimizer.zero_grad()
         (model(inputs[samples]) - 1).pow(2).mean().backward()

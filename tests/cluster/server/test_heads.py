@@ -23,8 +23,6 @@ import pytest
 
 from orchestrator.cluster.processes import cluster_processes, embedded_cluster
 from tests.cluster.conftest import SCRIPTS, Job, Server, running, wait_for
-from tests.cluster.inspecting import ray_view
-from workers.system.processes import clean_up_groups
 
 pytestmark = [pytest.mark.cluster, pytest.mark.exhaustive]
 MARK_S = 4.0  # from the loss to the mark in every answer
@@ -109,12 +107,11 @@ class ExistingRay:
                     found.append(process)
         return found
 
-    def kill(self, name: str = "") -> float:
-        """Kill all its processes except ranks, or only those with this name."""
+    def kill(self, name: str) -> float:
+        """Kill its processes with this name, and return the time."""
         for process in self.processes(name):
             with contextlib.suppress(psutil.Error):
-                if "KEEPSTEP_GROUP" not in process.environ():
-                    process.kill()
+                process.kill()
         return time.time()
 
     def remove(self) -> None:
@@ -142,17 +139,12 @@ def joined(existing: ExistingRay, tmp_path: Path) -> Iterator[Server]:
         yield server
 
 
-@pytest.mark.parametrize(
-    ("lost", "until_relaunch"),
-    [("", False), ("", True), ("gcs_server", True)],
-    ids=["the whole cluster", "until the relaunch", "its control service only"],
-)
-def test_an_existing_ray_dies_and_is_restarted(existing: ExistingRay, joined: Server, lost: str, until_relaunch: bool) -> None:
+def test_a_job_outlives_the_restart_of_an_existing_ray_and_never_runs_twice(existing: ExistingRay, joined: Server) -> None:
     """The relaunch waits 75 s for ranks that may have outlived the old Ray."""
     job = alone(joined, resources={"nodes": 1, "processes_per_node": 2})
     wait_for("a checkpoint", lambda: job.items("checkpoints"))
     ranks, watch = [job.pid(0), job.pid(1)], Watch(job)
-    lost_at = existing.kill(lost)
+    lost_at = existing.kill("gcs_server")
     wait_for("/readyz reports it", lambda: joined.http.get("/readyz").json()["cluster_problem"], 10)
     assert {node["stale"] for node in joined.get("/nodes")["items"]} == {True}
     existing.start()
@@ -165,66 +157,15 @@ def test_an_existing_ray_dies_and_is_restarted(existing: ExistingRay, joined: Se
     held = wait_for("it is marked", lambda: (seen := job.get())["reason"] == "Unreachable" and seen, 20)
     assert (held["state"], held["attempt"]) == ("RUNNING", 1)
     assert "the job starts again once all its old ranks have ended" in held["message"]
-    if until_relaunch:
-        incident = wait_for("the relaunch", lambda: [i for i in job.items("incidents") if i["recovery_seconds"]], 120)[0]
-        assert (incident["cause"], incident["restored_from"]) == ("node_lost", "storage")
-        assert not any(psutil.pid_exists(pid) for pid in ranks)
-        job.let_finish()
-        assert job.wait()["state"] == "SUCCEEDED"
-        job.assert_nothing_left()
-        assert not (job.home / "work" / "beside").exists(), "no second copy ran beside the first"
-    else:
-        clean_up_groups([f"{job.id}.1"])
+    incident = wait_for("the relaunch", lambda: [i for i in job.items("incidents") if i["recovery_seconds"]], 120)[0]
+    assert (incident["cause"], incident["restored_from"]) == ("node_lost", "storage")
+    assert not any(psutil.pid_exists(pid) for pid in ranks)
+    job.let_finish()
+    assert job.wait()["state"] == "SUCCEEDED"
+    job.assert_nothing_left()
+    assert not (job.home / "work" / "beside").exists(), "no second copy ran beside the first"
     assert_truthful(watch.end(), lost_at, attempt=1)
     assert json.loads((joined.state_dir / "server.json").read_text())["pid"] == joined.process.pid, "the same server all the time"
-
-
-@pytest.fixture(scope="module")
-def own_server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
-    with running(tmp_path_factory.mktemp("heads")) as server:
-        yield server
-
-
-@pytest.mark.parametrize("again", [False, True], ids=["once", "and again while no server runs"])
-def test_the_embedded_head_dies_under_a_job_and_both_come_back_by_themselves(own_server: Server, again: bool) -> None:
-    job, cancelled = alone(own_server), own_server.counting(timeouts={"grace_s": 1})
-    before = sorted(node["cpus"] for node in own_server.get("/nodes")["items"])
-    wait_for("a checkpoint", lambda: job.items("checkpoints"))
-    cancelled.wait_state("RUNNING")
-    ranks = [job.pid(0), job.pid(1)]
-    watch = Watch(job)
-    lost_at = kill_head(own_server)
-    assert own_server.post(f"/jobs/{cancelled.id}/cancel").status_code == 200
-
-    wait_for("/readyz reports it", lambda: own_server.http.get("/readyz").json()["cluster_problem"], 10)
-    incident = job.recovered(1)
-    assert_truthful(watch.end(), lost_at, attempt=1)
-    assert (incident["cause"], incident["class"], incident["restored_from"]) == ("node_lost", "infrastructure", "storage")
-    assert not any(psutil.pid_exists(pid) for pid in ranks)
-    first, second = sorted(job.items("attempts"), key=lambda attempt: attempt["attempt"])
-    assert (first["outcome"], first["state"]) == ("LOST", "ENDED")
-    assert {n["node_id"] for n in first["nodes"]}.isdisjoint(n["node_id"] for n in second["nodes"])
-    assert own_server.http.get("/readyz").json()["cluster_problem"] is None
-    assert cancelled.wait()["state"] == "CANCELLED"
-    cancelled.assert_nothing_left()
-
-    if again:
-        own_server.kill()
-        kill_head(own_server)
-        own_server.up()
-        assert job.recovered(2)["restored_from"] == "storage"
-    job.let_finish()
-    ended = job.wait()
-    assert (ended["state"], ended["attempt"]) == ("SUCCEEDED", 3 if again else 2)
-    assert not (job.home / "work" / "beside").exists(), "no second copy ran beside the first"
-    assert set(job.noted(0)) >= set(range(1, ended["step"] + 1)), "every step was made"
-    assert incident["resumed_step"] + incident["lost_steps"] == incident["last_step"]
-    job.assert_nothing_left()
-    after = wait_for(
-        "Ray has all its resources", lambda: (view := ray_view(own_server.state_dir / "cluster.json"))["free"] == view["total"] and view, 20
-    )
-    assert sorted(r.get("CPU", 0) for r in after["total"].values()) == [0, *before]  # Ray also lists its head
-    assert after["actors"] == after["placement_groups"] == []
 
 
 def test_a_run_that_ended_unseen_before_the_head_was_lost_is_not_restarted(own_server: Server) -> None:

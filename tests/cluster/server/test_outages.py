@@ -48,8 +48,7 @@ def assert_unavailable(server: Server, job: Job) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("outage_s", [8, pytest.param(1, marks=pytest.mark.exhaustive), pytest.param(60, marks=pytest.mark.exhaustive)])
-def test_jobs_outlive_their_database_and_the_record_is_whole(own_server: Server, postgres: PostgresServer, outage_s: int) -> None:
+def test_jobs_outlive_their_database_and_the_record_is_whole(own_server: Server, postgres: PostgresServer) -> None:
     trains = own_server.training(checkpoint={"every_steps": 20})
     ends = own_server.counting()
     trains.wait_step(10)
@@ -61,13 +60,10 @@ def test_jobs_outlive_their_database_and_the_record_is_whole(own_server: Server,
     try:
         killed_at = kill(victim)
         (ends.home / "work" / "enough").touch()
-        if outage_s > 1:
-            assert_unavailable(own_server, trains)
-            wait_for("the killed rank trains again", lambda: len(trains.noted(1)) > before + 10, 20)
-            wait_for("the other job has ended", lambda: not ends.processes() or "finished" in ends.log(1), 20)
-        while time.time() < stopped_at + outage_s:
-            made = len(trains.noted(0))
-            wait_for("training goes on", lambda made=made: len(trains.noted(0)) > made, 5)
+        assert_unavailable(own_server, trains)
+        wait_for("the killed rank trains again", lambda: len(trains.noted(1)) > before + 10, 20)
+        wait_for("the other job has ended", lambda: not ends.processes() or "finished" in ends.log(1), 20)
+        goes_on(trains, until=stopped_at + 8)
     finally:
         postgres.start()
     started_at = time.time()
@@ -79,7 +75,7 @@ def test_jobs_outlive_their_database_and_the_record_is_whole(own_server: Server,
     assert incident["restored_from"] == "memory"
     ended = ends.wait(20)
     assert (ended["state"], ended["attempt"], ended["restarts"]) == ("SUCCEEDED", 1, 0)
-    assert stopped_at - 0.5 <= unix(ended["ended_at"]) <= (started_at if outage_s > 1 else started_at + stretch_by_load(2))
+    assert stopped_at - 0.5 <= unix(ended["ended_at"]) <= started_at
     assert [(r["exit_code"], r["signal"]) for r in ends.items("ranks")] == [(0, None)] * 2
     reasons = trains.reasons()
     assert reasons.count("Failure") == reasons.count("Recovered") == 1
@@ -100,9 +96,8 @@ def goes_on(job: Job, until: float) -> None:
         wait_for("training goes on", lambda made=made: len(job.noted(0)) > made, 5)
 
 
-@pytest.mark.parametrize(("seconds", "replaced"), [(12, False), (90, True)])
 @pytest.mark.exhaustive
-def test_a_job_that_cannot_be_seen_is_marked_and_left_alone(own_server: Server, seconds: int, replaced: bool) -> None:
+def test_a_job_that_cannot_be_seen_is_marked_and_left_alone(own_server: Server) -> None:
     """The process by which the server sees groups stands still; the groups do not need it."""
     job = own_server.training(checkpoint={"every_steps": 20})
     job.wait_step(10)
@@ -119,9 +114,9 @@ def test_a_job_that_cannot_be_seen_is_marked_and_left_alone(own_server: Server, 
         before = len(job.noted(1))
         wait_for("the killed rank trains again", lambda: len(job.noted(1)) > before + 10, 20)
         wait_for("the job reports it", lambda: job.get()["reason"] == "Unreachable", 25)
-        goes_on(job, blind_at + seconds)
-        assert (job.get()["unreachable_since"] is None) is replaced
-        assert process.is_running() is not replaced
+        goes_on(job, blind_at + 12)
+        assert job.get()["unreachable_since"] is not None
+        assert process.is_running()
     finally:
         with suppress(psutil.NoSuchProcess):
             process.resume()

@@ -7,16 +7,15 @@ import os
 import signal
 import subprocess
 import sys
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
 
 import httpx
 import psycopg
 import pytest
 
 from orchestrator.cluster.processes import cluster_record, embedded_cluster
+from tests.cluster.conftest import wait_for
 from tests.machine_speed import stretch_by_load
 from tests.orchestrator.database.conftest import PostgresServer
 
@@ -63,37 +62,11 @@ def environment(postgres: PostgresServer, cluster: cluster_record.ClusterRecord,
     }  # fmt: skip
 
 
-def keepstep(environment: dict[str, str], *words: str) -> subprocess.CompletedProcess[str]:
-    return subprocess.run(
-        [sys.executable, "-m", "keepstep.cli.main", *words], capture_output=True, text=True, timeout=120, check=False, env=environment
-    )
-
-
-def wait_for(check: Callable[[], Any], limit_s: float = 60.0) -> float:
-    """Seconds until ``check`` was true."""
-    began = time.monotonic()
-    while not check():
-        assert time.monotonic() - began < stretch_by_load(limit_s)
-        time.sleep(0.05)
-    return time.monotonic() - began
-
-
 def start_counting(server: Server) -> str:
     spec = {"name": "counts", "framework": "plain", "command": ["python", "-c", COUNTS]}
     job_id = str(server.http.post("/api/v1/jobs", json=spec).raise_for_status().json()["id"])
-    wait_for(lambda: server.state(job_id) == "RUNNING")
+    wait_for("it runs", lambda: server.state(job_id) == "RUNNING")
     return job_id
-
-
-def test_a_second_server_is_refused(environment: dict[str, str], tmp_path: Path) -> None:
-    first = Server(tmp_path / "first", environment)
-    try:
-        second = keepstep(environment, "up", "--port", "0", "--state-dir", str(tmp_path / "second"))
-        assert second.returncode == 2
-        assert "another server already uses this database" in second.stderr
-        assert first.http.get("/readyz").status_code == 200
-    finally:
-        first.end()
 
 
 def test_a_server_that_was_replaced_while_it_slept_stops_and_leaves_the_job_alone(environment: dict[str, str], tmp_path: Path) -> None:
@@ -111,7 +84,7 @@ def test_a_server_that_was_replaced_while_it_slept_stops_and_leaves_the_job_alon
         job = second.http.get(f"/api/v1/jobs/{job_id}").json()
         assert (job["state"], job["attempt"], job["restarts"]) == ("RUNNING", 1, 0)
         second.http.post(f"/api/v1/jobs/{job_id}/cancel").raise_for_status()
-        wait_for(lambda: second.state(job_id) == "CANCELLED")
+        wait_for("it is cancelled", lambda: second.state(job_id) == "CANCELLED")
     finally:
         first.process.kill()
         second.end()

@@ -1,17 +1,14 @@
-"""Trains with the wrapper that the variable WRAPPER names: ddp or fully_shard."""
-
-import os
+"""Trains with fully_shard."""
 
 import torch
 from held import STEPS, Model, hold, report, samples
 from torch.distributed.fsdp import fully_shard
-from torch.nn.parallel import DistributedDataParallel
 
 import keepstep
 from keepstep.data import Batches
 
-run, sharded = keepstep.start(), os.environ["WRAPPER"] == "fully_shard"
-model = (fully_shard if sharded else DistributedDataParallel)(Model().to(run.device))
+run = keepstep.start()
+model = fully_shard(Model().to(run.device))
 optimizer = torch.optim.AdamW(model.parameters())
 data = Batches(len(dataset := samples()), batch_size=8, seed=1)
 torch.manual_seed(run.rank)
@@ -24,4 +21,4 @@ while run.steps < STEPS:
     optimizer.step()
     hold(run.steps + 1)
     run.step(loss=loss)
-report(parameter.full_tensor() if sharded else parameter for parameter in model.parameters())
+report(parameter.full_tensor() for parameter in model.parameters())

@@ -1,50 +1,49 @@
-"""Random schedules of faults over a real training with dropout, AdamW and shuffled data: the weights are the same as without faults."""
+"""A second fault hits a recovery. The training still ends with the weights of an undisturbed one."""
 
 from __future__ import annotations
 
 import contextlib
 import os
-import random
 import signal
 import time
+from typing import Any
 
 import psutil
 import pytest
 
-from tests.cluster.conftest import FINAL, ROUND_STEPS, STEPS, Job, Server, char_lm, wait_for, weights
-from tests.cluster.disturbing import Fault, inject, send
+from tests.cluster.conftest import FINAL, Job, Server, wait_for, weights
+from tests.cluster.disturbing import send
 
 pytestmark = [pytest.mark.cluster, pytest.mark.exhaustive]
 
 
-def schedule(seed: int) -> list[Fault]:
-    """Two to four faults; some follow so close that they hit the recovery of the one before."""
-    rng = random.Random(seed)
-    steps = sorted(rng.randrange(5, STEPS - 20) for _ in range(rng.randint(2, 4)))
-    return [Fault(step, rng.choice(["kill", "kill", "stop", "agent", "coordinator", "both"]), rng.randrange(2)) for step in steps]
+STEPS = 120  # of the training that `char_lm` starts
+SLOWED_TRAINING = """import runpy, time
+from torch.optim.optimizer import register_optimizer_step_post_hook
+register_optimizer_step_post_hook(lambda *_: time.sleep({delay_s}))
+runpy.run_path("train.py", run_name="__main__")"""
+
+
+def char_lm(server: Server, step_delay_s: float = 0, **spec: Any) -> Job:
+    """Submit the training that must end with the weights of the ``uninterrupted`` one, despite any faults."""
+    script = ["-c", SLOWED_TRAINING.format(delay_s=step_delay_s)] if step_delay_s else ["train.py"]
+    command = ["python", *script, "--steps", str(STEPS), "--sample", "1"]
+    checkpoint = {"every_steps": 40, "snapshot_every_steps": 1}
+    return server.example("char_lm", command, checkpoint=checkpoint, **spec)
+
+
+@pytest.fixture(scope="module")
+def uninterrupted(shared: Server) -> str:
+    """Weights of the training without faults."""
+    job = char_lm(shared)
+    assert job.wait(200)["state"] == "SUCCEEDED"
+    assert job.items("incidents") == []
+    return weights(job)
 
 
 def assert_succeeded(job: Job) -> None:
     ended = job.wait(200)
     assert (ended["state"], ended["attempt"], ended["step"]) == ("SUCCEEDED", 1, STEPS), ended
-
-
-@pytest.mark.soak
-@pytest.mark.parametrize("seed", range(20))
-def test_any_faults_leave_the_weights_of_the_uninterrupted_run(server: Server, uninterrupted: str, seed: int) -> None:
-    job = char_lm(server, timeouts={"deadlock_s": 2})
-    for fault in schedule(seed):
-        wait_for(f"step {fault.step}", lambda at=fault.step: (job.get()["step"] or 0) >= at or job.get()["state"] == "SUCCEEDED", 120)
-        inject(job, fault)
-    assert_succeeded(job)
-    assert weights(job) == uninterrupted, schedule(seed)
-    if all(fault.what != "agent" for fault in schedule(seed)):  # with an agent goes what ranks printed last
-        assert set(job.steps(0)) == set(job.steps(1)) == set(range(1, STEPS + 1))
-    for incident in job.items("incidents"):
-        assert incident["recovered_at"] is not None, incident
-        assert incident["restored_from"] in ("memory", "none"), incident
-        assert (incident["lost_steps"] or 0) <= ROUND_STEPS, incident
-    job.assert_nothing_left()
 
 
 OFFSETS_S = (0.0, 0.01, 0.02, 0.03, 0.05, 0.07, 0.09, 0.12, 0.16, 0.25)

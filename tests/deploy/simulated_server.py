@@ -1,6 +1,6 @@
 """A simulated cluster with a thousand nodes that answers at once, and a complete control plane for it in its own process.
 
-It measures KeepStep's own work. Every group trains. With ``grows``, each look at a group finds one more step of every rank and one more
+It gives the dashboard data to show. Every group trains. With ``grows``, each look at a group finds one more step of every rank and one more
 event; otherwise nothing changes.
 """
 
