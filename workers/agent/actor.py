@@ -327,7 +327,7 @@ class Agent:
     async def drill(self, order: InjectFault) -> tuple[str, AgentStatus]:
         """Inject a fault into a rank or this agent. Return what was done, and the status."""
         if order.fault == "agent":
-            self.ranks.mark_agent_drill(order.fault)
+            self.ranks.mark_agent_drill()
             # Wait a moment, so that the answer can leave first.
             asyncio.get_running_loop().call_later(0.05, os.kill, os.getpid(), signal.SIGKILL)
             agent = f"the agent of node {self.context.index} (process {os.getpid()})"

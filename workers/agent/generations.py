@@ -150,7 +150,7 @@ class GenerationController:
             # The job has claimed its folder in storage. If the owner file is missing from now on,
             # the storage is not mounted.
             if order.owns_folder:
-                context.storage.expect_owner()
+                context.storage.expects_owner = True
             await self._snapshots.staging.clear()
             context.adopt_active_nodes(nodes)
             self._snapshots.reset_for_new_ranks()
@@ -276,7 +276,6 @@ class GenerationController:
             )
 
     def _open_next_store(self, generation: int) -> None:
-        """Open a generation's store in advance, so that a recovery need not wait for it."""
         if self._ranks.generation == generation - 1 and self._launcher.is_alive:
             address = self._parts.network.address
             self._tasks.start_quietly(self._launcher.stores.open(generation, address))

@@ -96,7 +96,7 @@ class NodeSetup:
         """Build the job's runtime, and get its inputs."""
         context = self._context
         preparation = self._preparation
-        preparation.use_working_dir(working_dir)
+        preparation.work = working_dir
         # The job's first node resolves the package versions, and the other nodes wait for its
         # result.
         is_first = context.index == context.spec.active_indexes[0]

@@ -122,10 +122,6 @@ class StorageMonitor:
             self.reading.is_awaited or self.writing.is_awaited,
         )
 
-    def expect_owner(self) -> None:
-        """Record that the job has claimed its folder."""
-        self.expects_owner = True
-
     def require_mounted(self) -> None:
         """Raise NotMounted or the errors of storage. It blocks, so call it in a thread."""
         if has_owner(self._url):

@@ -56,7 +56,6 @@ from workers.contract.agent_messages import CheckpointProblem, RestoreRejection
 from workers.contract.messages import CheckpointRecord
 from workers.contract.protection import Rollback
 from workers.storage.folders import (
-    CHUNK,
     MOST_THREADS,
     LocalFolder,
     RemoteFolder,
@@ -567,7 +566,7 @@ def _read_record(folder: CheckpointFolder) -> CheckpointRecord:
 
 
 def read_verified_chunks(
-    folder: CheckpointFolder, file: FileEntry, chunk_size: int = CHUNK
+    folder: CheckpointFolder, file: FileEntry, chunk_size: int
 ) -> Iterator[bytes]:
     """Yield the file in chunks. Raises StateError at the end if its size or checksum is wrong."""
     digest = xxhash.xxh3_64()

@@ -17,7 +17,7 @@ from typing import NamedTuple
 
 from keepstep.system.process_stat import read_process_stat
 from keepstep.system.process_tree import list_descendants
-from workers.evidence.activity import waits_for_process
+from workers.evidence.activity import BUSY_SHARE, waits_for_process
 from workers.evidence.out_of_memory import MemoryWatch, find_oom_evidence, watch_memory
 
 SAME_WRITE_S = 1.0  # the counter and the log may show one write in different samples
@@ -25,7 +25,6 @@ SAME_WRITE_S = 1.0  # the counter and the log may show one write in different sa
 LARGE_BYTES = 1 << 20
 SAMPLE_INTERVAL_S = 0.2  # each sample reads several files in /proc
 WATCH_OUTPUT_S = 0.5  # output matters only after this long without a step
-BUSY_SHARE = 0.02  # of one core; idle threads use less
 CPU_INTERVAL_S = 1.0  # between two readings of the CPU time
 
 

@@ -59,7 +59,6 @@ def node_environment(
 
     ``base``: the environment of a Ray worker.
     """
-    # Drop Ray's and our own variables. With Ray's, a script's ray.init() would join our cluster.
     env = {name: value for name, value in base.items() if not name.startswith(_REMOVED_PREFIXES)}
     if CLUSTER_MARK in base:  # by this mark, an embedded cluster finds and ends its processes
         env[CLUSTER_MARK] = base[CLUSTER_MARK]

@@ -71,7 +71,7 @@ class RemoteLogParts:
             self._skipped_bytes = 0
 
     def close(self) -> None:
-        """Do nothing: a serving rank that restarts continues its log."""
+        """Do nothing, because no file is open."""
 
     def upload(self, tick: Callable[[], None]) -> None:
         """Store what is new, and call ``tick`` after each part. Raises the errors of storage."""

@@ -80,7 +80,7 @@ class SeriesDownsampler:
     ``level`` only rises.
     """
 
-    def __init__(self, points: int, level: int = 0) -> None:
+    def __init__(self, points: int, level: int) -> None:
         self.level = level
         self._max_points = points
         self._pieces = [EMPTY]

@@ -30,6 +30,7 @@ from keepstep.protocol.node_files import (
     write_atomically,
 )
 from workers.system.background import start_thread
+from workers.system.descriptors import closing_fd
 from workers.system.private_files import is_own_folder, make_private
 
 # Variables of the node.
@@ -101,7 +102,7 @@ class NodeCache:
         entry = CacheEntry(self.root / name, self._lock(f"{name}.use", fcntl.LOCK_SH, waiting))
         try:
             if self._read_mark(name) is None:
-                with _closing(self._lock(f"{name}.make", fcntl.LOCK_EX, waiting)):
+                with closing_fd(self._lock(f"{name}.make", fcntl.LOCK_EX, waiting)):
                     if self._read_mark(name) is None:  # another process may have made it meanwhile
                         self._make_folder(entry, make)
             # Eviction goes by this time of the last use.
@@ -151,7 +152,7 @@ class NodeCache:
         name = entry.path.name
 
         def settle() -> None:
-            with _closing(lock):
+            with closing_fd(lock):
                 size = _measure_disk_bytes(entry.path)
                 # A mark with a size says that the folder is on disk. Write none if the mark has
                 # changed, because then a program has begun to change the folder again.
@@ -208,7 +209,7 @@ class NodeCache:
             lock = self._lock(f"{name}.use", fcntl.LOCK_EX, _never_wait)
         except BlockingIOError:
             return False
-        with _closing(lock):
+        with closing_fd(lock):
             if not even_if_complete and self._read_mark(name) is not None:
                 return False
             # The pattern also matches drafts of the mark that an interrupted write has left.
@@ -308,11 +309,3 @@ def _read_boot_id() -> str:
 
 def _never_wait() -> None:
     raise BlockingIOError
-
-
-@contextlib.contextmanager
-def _closing(descriptor: int) -> Iterator[None]:
-    try:
-        yield
-    finally:
-        os.close(descriptor)

@@ -83,9 +83,6 @@ class PreparationContext:
         self._closed = False
         self._lock = threading.Lock()
 
-    def use_working_dir(self, work: Path) -> None:
-        self.work = work
-
     @cached_property
     def cache(self) -> NodeCache:
         return NodeCache.of_this_node()

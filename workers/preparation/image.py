@@ -226,13 +226,8 @@ def _choose_mounts(preparation: PreparationContext) -> dict[str, bool]:
         spelling: is_writable
         for path, is_writable in is_writable_by_path.items()
         if os.path.isabs(path) and os.path.exists(path)
-        for spelling in _list_spellings(path)
+        for spelling in {os.path.normpath(path), os.path.realpath(path)}
     }
-
-
-def _list_spellings(path: str) -> set[str]:
-    """Return the path with and without its symbolic links, because programs may use either."""
-    return {os.path.normpath(path), os.path.realpath(path)}
 
 
 def _find_engine(preparation: PreparationContext, image: str) -> ContainerEngine:

@@ -17,19 +17,16 @@ def prepare_node(preparation: PreparationContext, is_first: bool) -> PreparedRun
     with preparation.working():
         try:
             runtime = _prepare_runtime(preparation, is_first)
-            _prepare_inputs(preparation, is_first)
+            if preparation.spec.inputs:
+                # Imported late, because most jobs have no inputs.
+                from workers.preparation.inputs import prepare_inputs
+
+                prepare_inputs(preparation, is_first)
             return runtime
         except OSError as error:
             if error.errno in (errno.ENOSPC, errno.EDQUOT):
                 raise preparation.handle_full_disk() from error
             raise
-
-
-def _prepare_inputs(preparation: PreparationContext, is_first: bool) -> None:
-    if preparation.spec.inputs:
-        from workers.preparation.inputs import prepare_inputs
-
-        prepare_inputs(preparation, is_first)
 
 
 def _prepare_runtime(preparation: PreparationContext, is_first: bool) -> PreparedRuntime:

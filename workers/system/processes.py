@@ -181,8 +181,6 @@ def end_group(key: str, wait_s: float = 5.0) -> list[int]:
     Returns the pids that are still alive after ``wait_s`` seconds.
     """
     deadline = time.monotonic() + wait_s
-    # Confirm an empty result with a second search, because a process shows no environment in the
-    # middle of an exec.
     while survivors := list_group_processes(key) or _search_again(key):
         if time.monotonic() > deadline:
             return survivors

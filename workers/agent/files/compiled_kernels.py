@@ -139,7 +139,6 @@ class CompiledKernels:
         A file is finished if it has not changed since the last scan, no process has it open for
         writing, and no rank has died. We first update ``_finished_files``, then store the archive.
         """
-        ranks = self._ranks
         generation = self._ranks.generation
         cached_files = kernel_cache.scan_kernel_cache(self._context.tmp)
         previous_stamps = self._stamps_at_last_scan
@@ -154,10 +153,10 @@ class CompiledKernels:
             open_inodes = inodes_being_written(list_group_processes(self._context.spec.job_id))
             # A killed writer has closed its file too, without finishing it. So check that the ranks
             # are still alive after we have listed the open files.
-            if not self._are_all_ranks_running() or ranks.generation != generation:
+            if not self._are_all_ranks_running() or self._ranks.generation != generation:
                 return
             # A rank may be dying although its launcher has not reported that yet.
-            if any(map(is_exiting, ranks.pids().values())):
+            if any(map(is_exiting, self._ranks.pids().values())):
                 return
             self._finished_files |= {
                 path: stamp

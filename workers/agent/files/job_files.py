@@ -71,7 +71,6 @@ class JobFileManager:
         self._ranks = ranks
         self._loop = asyncio.get_running_loop()
         self._remote_logs = ranks.remote_logs
-        self._home = context.home
         self._mirror: FileMirror | None = None
         # ``remote_logs`` uploads the logs, and exists only if the storage is an object store.
         if self._remote_logs:
@@ -193,7 +192,7 @@ class JobFileManager:
         def work(tick: TickCallback) -> None:
             unfinished = mirror.push((self._attempt, generation), tick)
             # ``push`` skips files that are still being written. Fail if an output has one.
-            for output in list_outputs(self._context.spec, self._home).values():
+            for output in list_outputs(self._context.spec, self._context.home).values():
                 for path, _ in output.files.values():
                     if path in unfinished:
                         raise Changed(f"{path} changed while it was copied")
@@ -214,10 +213,10 @@ class JobFileManager:
                 # target may be anywhere in another node's files, so then we download all of them.
                 if any(
                     output.has_links or not output.files
-                    for output in list_outputs(spec, self._home).values()
+                    for output in list_outputs(spec, self._context.home).values()
                 ):
                     self._mirror.pull(tick, SCRIPT_TOPS)
-            left_out = store_outputs(spec, generation, self._home, tick)
+            left_out = store_outputs(spec, generation, self._context.home, tick)
             if left_out:
                 why = (
                     "they are pipes, or links that are broken, circular, "

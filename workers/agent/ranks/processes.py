@@ -83,7 +83,7 @@ class RankProcesses:
         self.peer_ports = ReservedPorts()
         self._reported_notes: frozenset[str] = frozenset()  # names of the ranks' notes
         self._drill_cgroup: Path | None = None  # of the newest oom drill
-        self._agent_drill: str | None = None
+        self._is_agent_drill = False
 
         # Each launch replaces these
         self.generation = context.spec.first_generation - 1
@@ -227,7 +227,7 @@ class RankProcesses:
         rank = self._ranks.get(number)
         if rank is not None and rank.report.generation == generation:
             rank.report = replace(rank.report, pid=pid)
-            self._restart_if_store_is_gone()  # the store may have exited before this rank had a pid
+            self.restart_if_store_is_gone()  # the store may have exited before this rank had a pid
             self._context.notify_change()
 
     def on_exited(self, number: int, pid: int, at: float, code: int) -> None:
@@ -245,9 +245,6 @@ class RankProcesses:
         remove_cgroup(self._drill_cgroup)  # an out-of-memory drill may have left one
         self._context.notify_change()
 
-    def on_store_ended(self) -> None:
-        self._restart_if_store_is_gone()
-
     def on_launcher_lost(self) -> None:
         """Report all ranks as ended, because they die with the launcher."""
         for rank in self._ranks.values():
@@ -259,7 +256,7 @@ class RankProcesses:
         """Record an end that the launcher will never report."""
         self.on_exited(report.rank, report.pid or 0, time.time(), -signal.SIGKILL)
 
-    def _restart_if_store_is_gone(self) -> None:
+    def restart_if_store_is_gone(self) -> None:
         """Kill one rank if the rendezvous store has exited before that rank's first step.
 
         The coordinator then restarts all ranks. Otherwise they would wait for the store until the
@@ -278,9 +275,9 @@ class RankProcesses:
 
     # drills
 
-    def mark_agent_drill(self, fault: str) -> None:
+    def mark_agent_drill(self) -> None:
         """Show in all reports that a drill is about to kill the whole agent."""
-        self._agent_drill = fault
+        self._is_agent_drill = True
         self._context.notify_change()
 
     def drill(self, fault: str, number: int) -> str:
@@ -341,8 +338,8 @@ class RankProcesses:
 
     def reports(self) -> tuple[RankReport, ...]:
         reports = (rank.report for rank in self._ranks.values())
-        if self._agent_drill is not None:
-            return tuple(replace(report, drill=self._agent_drill) for report in reports)
+        if self._is_agent_drill:
+            return tuple(replace(report, drill="agent") for report in reports)
         return tuple(reports)
 
     def verdict(self) -> MergedVerdict | None:

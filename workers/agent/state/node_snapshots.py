@@ -90,10 +90,8 @@ class NodeSnapshots:
         saving = self.shares.progress
         saving_step = saving.step if saving else None
         await self.survey.take(generation, saving_step)
-        notes = self._context.notes
-        unreported = [note for note in self.survey.describe_damaged() if note not in notes]
-        for note in unreported:
-            notes.add(*note)
+        for note in self.survey.describe_damaged():
+            self._context.notes.add_once(*note)
 
     def prepare_launch(self, order: LaunchOrder) -> None:
         """Get ready for new ranks. If their state is pending, they wait for ``allow_restore``."""

@@ -54,8 +54,6 @@ class CheckpointStager:
             return False
         self._in_progress.add(url)
         try:
-            # Sketches are the samples with which the ranks compare their first step after the
-            # resume.
             await self._deliver_sketches(url)
             problem = await run_in_thread(
                 stage_checkpoint,
