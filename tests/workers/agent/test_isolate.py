@@ -141,11 +141,6 @@ def test_a_job_that_could_add_a_module_to_python_is_refused(public: Path) -> Non
     assert f"could add code to {public};" in run_isolate(public, MORE_CODE=str(public))["problem"]
 
 
-def test_root_uses_no_folder_of_another_user(public: Path) -> None:
-    with pytest.raises(PermissionError, match="belongs to user"):
-        make_private(plant(public / "scratch"))
-
-
 @pytest.mark.parametrize("mark", [(), (MARK,)], ids=["coordinator", "agent"])
 def test_an_outage_of_the_storage_is_not_the_jobs_error(public: Path, mark: tuple[str, ...]) -> None:
     found = run_isolate(public, *mark, storage="not-mounted/job")

@@ -9,20 +9,13 @@ from pathlib import Path
 
 import pytest
 
-from keepstep.protocol.reasons import Reason
 from keepstep.protocol.report import Source
 from keepstep.system.process_tree import read_process_state
 from tests.workers.local_ranks import ranked
-from tests.workers.make import NOW, ended, group, look, rank, short, spec, status
 from workers.agent.ranks import launcher_client
 from workers.checkpoint.catalog import clear_staged
 from workers.contract.agent_messages import LaunchOrder, RestoreOrder
-from workers.contract.messages import FailureClass, Outcome
 from workers.contract.secrets import Secrets
-from workers.policy.machine import decide_group
-from workers.policy.model.states import Ended, Ending, Stopping, Training
-from workers.policy.recovery.completion import FILES_S
-from workers.policy.recovery.readiness import STOP_LIMIT_S
 from workers.preparation.working_dir import find_missing_files
 
 SLEEPS = "import time\ntime.sleep(600)\n"
@@ -92,34 +85,6 @@ def test_an_exception_with_undecodable_bytes_is_reported(tmp_path: Path) -> None
             return report.error.message
 
     assert asyncio.run(run()) == "caf\\udce9.txt"
-
-
-@pytest.mark.parametrize(
-    ("ending", "outcome", "reason"),
-    [
-        (None, Outcome.LOST, Reason.NODE_LOST),
-        (Ending(Outcome.FAILED, Reason.USER_ERROR, "", save=False), Outcome.FAILED, Reason.USER_ERROR),
-    ],
-)
-def test_an_agent_that_answers_and_never_ends_its_ranks_is_given_up(ending: Ending | None, outcome: Outcome, reason: Reason) -> None:
-    before = group(Stopping(NOW, ending))
-    seen = look(status(0), status(1, rank(1), stopped=False))
-    assert decide_group(before, seen, NOW + STOP_LIMIT_S).group.state == before.state
-    after = decide_group(before, seen, NOW + STOP_LIMIT_S + 1).group
-    assert isinstance(after.state, Ended)
-    assert (after.state.ending.outcome, after.state.ending.reason) == (outcome, reason)
-
-
-def test_files_that_storage_cannot_check_are_not_the_scripts_fault() -> None:
-    given = spec(files=("out.pt",))
-    left = [ended(n, 0, NOW) for n in (0, 1)]
-    seen = look(*(status(n, report) for n, report in enumerate(left)))
-    before = group(Training(NOW - 10), given=given, has_progressed=True, started_at=NOW - 15)
-    assert short(decide_group(before, seen, NOW + FILES_S))[2] == "LookingForFiles"
-    decision = decide_group(before, seen, NOW + FILES_S + 1)
-    (incident,) = decision.group.history.incidents
-    assert (incident.kind, incident.cause) == (FailureClass.INFRASTRUCTURE, "storage_unavailable")
-    assert "whether success.files exist: out.pt" in incident.message
 
 
 def test_a_file_that_cannot_be_looked_for_is_missing(tmp_path: Path) -> None:

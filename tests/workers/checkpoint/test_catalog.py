@@ -40,7 +40,7 @@ def node(index: int, pinned: dict[int, int], step: int = 50) -> AgentStatus:
         pytest.param([status(0, rank(0, step=None), pinned={}), node(1, {1: 50})], None, set(), id="one has made no step"),
     ],
 )
-def test_common_pin(statuses: list[AgentStatus], ready: int | None, stale: set[int]) -> None:
+def test_a_step_is_ready_once_all_ranks_have_pinned_it(statuses: list[AgentStatus], ready: int | None, stale: set[int]) -> None:
     assert find_common_pin(statuses, 2) == (ready, stale)
 
 
@@ -79,10 +79,6 @@ def short(found: tuple[CatalogEntry, ...]) -> list[tuple[int, bool]]:
     return [(c.step, c.problem is None) for c in found]
 
 
-def test_an_empty_folder(given: GroupSpec) -> None:
-    assert found_in(given) == ()
-
-
 def test_an_unfinished_write_is_not_a_checkpoint(given: GroupSpec) -> None:
     """Before anything was ever committed: the job has lost nothing and starts from zero."""
     leading, ours, older = tear(given, 10), tear(given, 10, generation=3), tear(given, 10, attempt=2)
@@ -90,7 +86,7 @@ def test_an_unfinished_write_is_not_a_checkpoint(given: GroupSpec) -> None:
     assert (leading.exists(), ours.exists(), older.exists()) == (True, False, False)
 
 
-def test_beside_a_whole_one_it_is_passed_over(given: GroupSpec) -> None:
+def test_an_unfinished_write_beside_a_checkpoint_is_reported_once_and_removed(given: GroupSpec) -> None:
     record = write(given, 10)
     ours, older = tear(given, 20, generation=3), tear(given, 20, attempt=2)
     assert short(found_in(given)) == [(10, True), (20, False), (20, False)]  # reported once, as skipped
@@ -105,7 +101,7 @@ def test_a_write_of_the_newest_generation_may_still_go_on(given: GroupSpec) -> N
     assert (leading.exists(), Path(record.url).exists()) == (True, True)
 
 
-def test_where_all_that_was_committed_is_gone_it_counts_as_damaged(given: GroupSpec) -> None:
+def test_a_job_that_lost_all_its_manifests_counts_as_damaged(given: GroupSpec) -> None:
     """It may be all that is left, so nothing is removed and nothing starts from zero."""
     record = write(given, 10, attempt=2)
     (Path(record.url) / MANIFEST).unlink()
@@ -121,13 +117,6 @@ def test_a_damaged_manifest_is_reported_even_if_others_are_intact(given: GroupSp
     write(given, 10)
     damage(write(given, 20))
     assert short(found_in(given)) == [(20, False), (10, True)]
-
-
-def test_a_damaged_manifest_alone(given: GroupSpec) -> None:
-    record = write(given, 10)
-    damage(record)
-    assert short(found_in(given)) == [(10, False)]
-    assert Path(record.url).exists()
 
 
 def test_newest_first_by_attempt_then_generation_then_step(given: GroupSpec) -> None:

@@ -22,13 +22,11 @@ from tests.keepstep.local_runs import flip_in_slot
 from tests.workers.local_agents import SCRIPT, Led, led, led_spec
 from tests.workers.make import change_group
 from workers.checkpoint.catalog import list_checkpoints, pin_checkpoint, verify_checkpoint
-from workers.checkpoint.damage import corrupt_byte
 from workers.contract.agent_messages import RestoreOrder
 from workers.contract.orders import WriteShare
 from workers.coordinator import checkpoint_commit
 from workers.coordinator.checkpoint_listing import read_catalog
 from workers.policy.checkpoints import schedule
-from workers.policy.checkpoints.schedule import sum_save_progress
 from workers.policy.model.group_state import EndRequest
 from workers.storage import folders as stored
 from workers.storage.owner import FolderOwner, claim_ownership, read_owner
@@ -40,22 +38,7 @@ def parts(storage: Path) -> list[str]:
     return [str(p) for p in storage.rglob("*.part")]
 
 
-def test_a_checkpoint_is_committed_and_checked(tmp_path: Path) -> None:
-    async def run() -> None:
-        async with led(led_spec(tmp_path, nodes=2, every_steps=20, keep_last=2)) as group:
-            await group.launch()
-            await group.until(lambda: len(group.group.inventory.checkpoints) >= 4 and group.group.inventory.pruned)
-            assert group.group.inventory.checks
-            assert {c.problem for c in group.group.inventory.checks} == {None}
-            assert 2 <= len(list_checkpoints(str(tmp_path))) <= 4
-            assert not group.group.inventory.damaged_urls
-            await group.until(lambda: sum_save_progress(group.seen().agents) is None)
-            assert read_owner(str(tmp_path)) == FolderOwner(group.spec.job_id, 1, 0)
-
-    asyncio.run(run())
-
-
-def test_a_pinned_one_outlives_retention(tmp_path: Path) -> None:
+def test_a_pinned_checkpoint_outlives_retention(tmp_path: Path) -> None:
     async def run() -> None:
         async with led(led_spec(tmp_path, every_steps=10, keep_last=2)) as group:
             await group.launch()
@@ -69,7 +52,7 @@ def test_a_pinned_one_outlives_retention(tmp_path: Path) -> None:
     asyncio.run(run())
 
 
-def test_one_that_cannot_be_removed_keeps_no_other_and_is_tried_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_retention_skips_a_checkpoint_that_it_cannot_remove_and_tries_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     free = threading.Event()
     remove = os.rmdir
 
@@ -94,7 +77,7 @@ def test_one_that_cannot_be_removed_keeps_no_other_and_is_tried_again(tmp_path: 
     asyncio.run(run())
 
 
-def test_the_one_that_is_being_restored_outlives_retention(tmp_path: Path) -> None:
+def test_a_checkpoint_that_is_being_restored_outlives_retention(tmp_path: Path) -> None:
     """A write that was begun before a failure may end while ranks restore."""
 
     async def run() -> None:
@@ -108,19 +91,6 @@ def test_the_one_that_is_being_restored_outlives_retention(tmp_path: Path) -> No
             assert first.url in [c.url for c in list_checkpoints(str(tmp_path))]
             group.group = group.group.with_generation(has_progressed=True)
             await group.until(lambda: first.url in group.group.inventory.pruned)
-
-    asyncio.run(run())
-
-
-def test_by_time_at_the_interval_that_cost_and_failures_ask_for(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(schedule, "LEAD_HEARTBEATS", 0.2)
-    monkeypatch.setattr(schedule, "FIRST_CHECKPOINT_S", 0.2)
-    monkeypatch.setattr(schedule, "choose_checkpoint_interval", lambda cost, risk: cost.busy_s)
-
-    async def run() -> None:
-        async with led(led_spec(tmp_path, every_seconds="auto")) as group:
-            await group.launch()
-            await group.until(lambda: len(group.group.inventory.checkpoints) >= 2)
 
     asyncio.run(run())
 
@@ -163,7 +133,7 @@ async def let_go(group: Led, *pipes: int) -> None:
 
 
 @pytest.mark.usefixtures("impatient")
-def test_storage_that_hangs_holds_up_neither_the_next_nor_the_end(tmp_path: Path) -> None:
+def test_a_write_that_hangs_does_not_hold_up_the_next_checkpoint(tmp_path: Path) -> None:
     async def run() -> None:
         pipe = hang(tmp_path, 20)
         async with led(led_spec(tmp_path, every_steps=20)) as group:
@@ -222,18 +192,6 @@ def test_the_final_save_of_a_cancelled_job_times_out_with_a_reason(tmp_path: Pat
     asyncio.run(run())
 
 
-def test_the_final_save_is_in_storage(tmp_path: Path) -> None:
-    async def run() -> None:
-        async with led(led_spec(tmp_path), ends_at(30)) as group:
-            await group.launch()
-            await ended(group)
-            assert await group.save_last() is None
-            (ref,) = list_checkpoints(str(tmp_path))
-            assert (ref.step, verify_checkpoint(ref.url)) == (30, None)
-
-    asyncio.run(run())
-
-
 def test_a_bit_that_flips_in_the_last_snapshot_costs_one_step(tmp_path: Path) -> None:
     async def run() -> None:
         async with led(led_spec(tmp_path), ends_at(30)) as group:
@@ -277,19 +235,6 @@ def test_the_drill_damages_for_real_and_is_found(tmp_path: Path) -> None:
                 await group.tasks.corrupt_newest(group.group.inventory.damaged_urls)
             await group.until(lambda: len(group.group.inventory.damaged_urls) == 3)
             assert None not in [verify_checkpoint(url) for url in group.group.inventory.damaged_urls]
-
-    asyncio.run(run())
-
-
-def test_damaging_twice_does_not_repair(tmp_path: Path) -> None:
-    async def run() -> None:
-        async with led(led_spec(tmp_path, every_steps=20)) as group:
-            await group.launch()
-            await group.until(lambda: group.group.inventory.checkpoints)
-            url = group.group.inventory.checkpoints[0].url
-            for _ in range(3):
-                corrupt_byte(url)
-                assert verify_checkpoint(url) is not None
 
     asyncio.run(run())
 

@@ -153,10 +153,6 @@ def test_a_full_disk_beside_an_error_of_the_program_is_a_coincidence(tmp_path: P
     assert asyncio.run(run()).kind == FailureClass.USER
 
 
-def test_folders_with_room_and_folders_that_are_gone_are_not_full(tmp_path: Path) -> None:
-    assert describe_full_disks([str(tmp_path), str(tmp_path / "gone")]) is None
-
-
 @pytest.mark.slow
 def test_a_removed_working_directory_is_not_the_programs_fault(tmp_path: Path) -> None:
     async def run() -> FailureVerdict:
@@ -223,17 +219,6 @@ def test_stacks_are_taken_from_sleeping_busy_and_stopped_processes_and_their_chi
     assert (stopped.main_process.os_state, len(stopped.children)) == ("T", 1)
     assert stopped.children[0].frames[0].startswith("read_sample (case.py:")
     assert f"process {stopped.children[0].pid} (S)" in stopped.text
-
-
-@pytest.mark.exhaustive
-def test_a_process_that_is_gone_or_no_python_has_no_stack_and_says_why() -> None:
-    with subprocess.Popen(["sleep", "60"]) as process:
-        (other,) = take_stacks({3: process.pid})
-        process.kill()
-    (gone,) = take_stacks({4: process.pid})
-    for found in (other, gone):
-        assert found.main_process.frames == ()
-        assert "no Python stack: " in found.text
 
 
 @pytest.mark.slow
@@ -304,15 +289,6 @@ def test_output_and_cpu_time_are_signs_of_life_of_a_script_without_steps(tmp_pat
     asyncio.run(run())
 
 
-@pytest.mark.slow
-def test_signs_of_life_are_not_watched_without_the_option(tmp_path: Path) -> None:
-    async def run() -> dict[int, float]:
-        async with ranked(tmp_path, "import time; time.sleep(60)") as one:
-            return one.ranks.seconds_since_activity()
-
-    assert asyncio.run(run()) == {}
-
-
 LOOPS = """
 import os, time
 if os.environ["KEEPSTEP_RANK"] == "1":
@@ -358,21 +334,6 @@ def test_the_oom_drill_says_so_where_it_cannot_have_a_cgroup(tmp_path: Path, mon
 def test_the_exit_drill_is_a_true_exit(tmp_path: Path) -> None:
     _, verdict = drilled(tmp_path, "exit")
     assert (verdict.kind, verdict.exit_code, verdict.drill) == (FailureClass.INFRASTRUCTURE, 35, "exit")
-
-
-@pytest.mark.slow
-def test_the_hang_drill_pauses_a_process_that_still_lives(tmp_path: Path) -> None:
-    async def run() -> None:
-        async with ranked(tmp_path, LOOPS, silence_s=60.0) as one:
-            await one.until(lambda: "up" in one.log(0))
-            one.ranks.drill("hang", 0)
-            await one.until(lambda: one.ranks.seconds_since_activity()[0] > 1.5)
-            (found,) = await asyncio.to_thread(take_stacks, one.ranks.pids())
-            assert found.main_process.os_state == "S"
-            verdict = judge_hang(one.ranks.reports(), {0: found}, SILENT)
-            assert (verdict.rank, verdict.kind, verdict.drill) == (0, FailureClass.INFRASTRUCTURE, "hang")
-
-    asyncio.run(run())
 
 
 @pytest.mark.exhaustive

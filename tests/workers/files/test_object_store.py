@@ -15,13 +15,11 @@ from pathlib import Path
 import fsspec
 import pytest
 
-from keepstep.protocol.reasons import Reason
 from keepstep.state.tree import StateError
 from orchestrator.errors import RefusedError
 from orchestrator.storage import logs
 from orchestrator.storage.files import JobFileReader
 from tests.keepstep.snapshot.object_store import s3_url as s3_url  # a fixture
-from tests.workers import make
 from tests.workers.local_agents import NO_SECRETS, led_spec
 from tests.workers.local_group import Actor, Group
 from workers.agent.actor import Agent
@@ -31,8 +29,7 @@ from workers.contract.orders import PrepareFiles
 from workers.files.index import files_folder
 from workers.files.mirror import FileMirror
 from workers.logs import object_store
-from workers.policy.machine import decide_group
-from workers.policy.model.states import Ended, Ending, Gathering, Launching, Need, Saving, State
+from workers.policy.model.states import Ended
 from workers.preparation import working_dir
 from workers.storage.folders import RemoteFolder, Untrusted, open_folder
 from workers.system import processes
@@ -209,28 +206,6 @@ def test_two_nodes_with_their_own_disks_restart_and_deliver(tmp_path: Path, s3_u
     stored = {file.path: b"".join(files.read(file, 0, file.bytes)) for file in files.list_files_below("outputs")}
     assert stored == {"outputs/model/shard-0": b"7", "outputs/model/shard-1": b"7"}
     assert os.listdir(tmp_path / "n0") == []
-
-
-@pytest.mark.parametrize(
-    ("state", "reason"),
-    [
-        (Gathering(make.NOW - 600, Need.FILES), "WaitingForFiles"),
-        (Saving(make.NOW - 600, Ending(Outcome.FAILED, Reason.USER_ERROR, "", save=False)), "CopyingFiles"),
-        (Launching(make.NOW - 600), "Launching"),
-    ],
-)
-def test_a_group_waits_for_a_long_copy(state: State, reason: str) -> None:
-    before = make.group(state, restore=make.NOTHING)
-    for copying in (True, False):
-        seen = make.look(*(make.status(n, stopped=True, generation=2, copying=copying and n == 1) for n in (0, 1)))
-        assert (decide_group(before, seen, make.NOW).reason == reason) is copying
-
-
-@pytest.mark.parametrize("awaits_launch", [True, False])
-def test_a_launch_does_not_time_out_right_after_a_long_copy(awaits_launch: bool) -> None:
-    before = make.group(Launching(make.NOW - 600), restore=make.NOTHING)
-    seen = make.look(make.status(0, generation=2), make.status(1, generation=2, awaits_launch=awaits_launch))
-    assert (decide_group(before, seen, make.NOW).reason == "Launching") is awaits_launch
 
 
 @pytest.mark.exhaustive

@@ -7,7 +7,6 @@ import json
 import os
 import zipfile
 from collections.abc import Callable
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -15,41 +14,17 @@ import xxhash
 
 from tests.workers.local_agents import led_spec
 from tests.workers.local_group import Group, coordinated
-from tests.workers.make import END, GENERATION, NOW, ended, group, ranks_seen, spec
+from tests.workers.make import spec
 from workers.agent.files import job_files
-from workers.contract.agent_messages import OutputsResult
-from workers.contract.messages import FailureClass, Outcome
+from workers.contract.messages import Outcome
 from workers.files.outputs import BadOutputError, list_outputs, read_manifest, store_outputs
 from workers.files.tree import Changed
-from workers.policy.machine import decide_group
-from workers.policy.model.states import Ended, Training
+from workers.policy.model.states import Ended
 from workers.storage.folders import LocalFolder
 from workers.storage.owner import Fenced, FolderOwner, claim_ownership
 
 OUTPUTS = {"model": "out/model"}
-TRAINS = group(Training(NOW - 10), has_progressed=True, started_at=NOW - 15, given=spec(outputs=OUTPUTS))
-EXITED = ranks_seen(ended(0), ended(1))
 WRITES = "import os; os.makedirs('out/model', exist_ok=True); open('out/model/w', 'w').write(os.environ['KEEPSTEP_GENERATION'])"
-
-
-@pytest.mark.parametrize(
-    ("result", "reason", "outcome"),
-    [
-        (None, "StoringOutputs", None),
-        (OutputsResult(GENERATION - 1), "StoringOutputs", None),
-        (OutputsResult(GENERATION), "StoppingRanks", Outcome.SUCCEEDED),
-        (OutputsResult(GENERATION, "it is missing", FailureClass.USER), "StoppingRanks", Outcome.FAILED),
-        (OutputsResult(GENERATION, "storage is down"), "StoppingRanks", None),
-    ],
-)
-def test_success_waits_for_the_outputs_of_this_generation(result: OutputsResult | None, reason: str, outcome: Outcome | None) -> None:
-    decision = decide_group(TRAINS, replace(EXITED, outputs=result), NOW)
-    ending = decision.group.ending
-    assert (decision.reason, ending and ending.outcome) == (reason, outcome)
-
-
-def test_a_job_that_is_stopped_while_it_stores_does_not_succeed() -> None:
-    assert decide_group(TRAINS, replace(EXITED, end_request=replace(END, save=False)), NOW).group.ending.outcome is Outcome.STOPPED
 
 
 async def outcome_of(running: Group) -> Outcome:

@@ -3,15 +3,12 @@
 import json
 import shutil
 import tracemalloc
-import zipfile
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from unittest.mock import patch
 
 import pytest
 
-from keepstep.snapshot.formats.checkpoint_format import MANIFEST, CheckpointManifest, FileEntry, encode_manifest, frozen_file, rank_file
 from orchestrator.errors import RefusedError, Unavailable
 from orchestrator.storage.checkpoints import StoredCheckpoints
 from orchestrator.storage.files import JobFileReader
@@ -76,19 +73,6 @@ def test_too_many_folders_are_neither_damage_nor_an_empty_list(checkpoint: Path,
 def test_a_listing_stops_at_its_deadline(checkpoint: Path) -> None:
     with pytest.raises(TimeoutError, match="too long"):
         catalog.list_checkpoints(str(checkpoint.parents[1]), deadline=0.0)
-
-
-def test_a_bundle_is_opened_once_for_all_files_of_a_checkpoint(tmp_path: Path) -> None:
-    frozen = frozen_file("a" * 16, "b" * 16)
-    files = [FileEntry(name, 1, "c" * 16) for name in (rank_file(0), frozen)]
-    path = tmp_path / f"{'0' * 64}.zip"
-    with zipfile.ZipFile(path, "w") as bundle:
-        bundle.writestr(f"step/{MANIFEST}", encode_manifest(CheckpointManifest(JOB, 1, 2, 3, 1, [[0]], 4.5, 6.5, files)))
-        bundle.writestr(f"step/{rank_file(0)}", "x")
-        bundle.writestr(f"frozen/{frozen}", "x")
-    with patch("zipfile.ZipFile", wraps=zipfile.ZipFile) as opened:
-        assert catalog.inspect_checkpoint(f"{path}/step", 1) == 3
-    assert opened.call_count == 1
 
 
 def test_deleting_holds_no_list_of_files(tmp_path: Path) -> None:

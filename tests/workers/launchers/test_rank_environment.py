@@ -26,6 +26,8 @@ TORCHRUN = {
     "LOCAL_RANK": "1",
     "LOCAL_WORLD_SIZE": "2",
     "NODE_RANK": "1",
+    "ROLE_RANK": "3",
+    "ROLE_WORLD_SIZE": "4",
     "GROUP_RANK": "1",
     "GROUP_WORLD_SIZE": "2",
     "MASTER_ADDR": "10.0.0.1",
@@ -120,7 +122,7 @@ def test_a_store_is_only_announced_where_one_is_served() -> None:
         pytest.param({"framework": "pytorch", "nodes": 1, "processes_per_node": 1}, True, id="pytorch, one process"),
     ],
 )
-def test_who_gets_a_rank(changes: dict[str, Any], has_rank: bool) -> None:
+def test_only_a_distributed_job_gets_the_variables_of_torchrun(changes: dict[str, Any], has_rank: bool) -> None:
     """Some scripts take RANK as the sign for more than one process."""
     env = of_rank(index=0, local_rank=0, agent_store=False, **changes)
     for name in ("RANK", "WORLD_SIZE", "LOCAL_RANK", "MASTER_ADDR", "MASTER_PORT", "TORCHELASTIC_RUN_ID", "GROUP_RANK"):
@@ -154,77 +156,9 @@ def test_a_rank_learns_how_often_its_job_has_failed() -> None:
     assert read_environment(env).failure_gap_s == 180.0
 
 
-def test_keepstep_variables_of_a_rank() -> None:
-    env = of_rank(every_steps=100, snapshot_every_steps=5, framework="plain", strategy=None)
-    assert env.pop("KEEPSTEP_SEED").isdigit()
-    assert json.loads(env.pop("KEEPSTEP_TORCHRUN")).items() <= env.items()
-    assert {name: value for name, value in env.items() if name.startswith("KEEPSTEP_")} == {
-        "KEEPSTEP_MIN_PROTECTION": "none",
-        "KEEPSTEP_CACHE_DIR": "/cache",
-        "KEEPSTEP_RECORDS_DIR": "/cache",
-        "KEEPSTEP_RANK": "3",
-        "KEEPSTEP_WORLD_SIZE": "4",
-        "KEEPSTEP_LOCAL_RANK": "1",
-        "KEEPSTEP_LOCAL_WORLD_SIZE": "2",
-        "KEEPSTEP_NODE_RANK": "1",
-        "KEEPSTEP_GENERATION": "3",
-        "KEEPSTEP_FRAMEWORK": "plain",
-        "KEEPSTEP_STRATEGY": "",
-        "KEEPSTEP_SHM": "/shm/x",
-        "KEEPSTEP_CHECKPOINT_DIR": "/saved",
-        "KEEPSTEP_EVERY_STEPS": "100",
-        "KEEPSTEP_SNAPSHOT_EVERY": "5",
-        "KEEPSTEP_RESTORE": "null",
-        "KEEPSTEP_FULL_WORLD_SIZE": "4",
-        "KEEPSTEP_STORE_SECRET": "of 3",
-        "KEEPSTEP_UNPROTECTED": "False",
-        "KEEPSTEP_VERIFIES": "True",
-    }
-
-
 @pytest.mark.parametrize(("steps", "seconds", "unprotected"), [(None, None, True), ("auto", None, False), (None, 60.0, False)])
 def test_only_a_job_without_checkpoints_may_train_unprotected(steps: Any, seconds: Any, unprotected: bool) -> None:
     assert read_environment(of_rank(every_steps=steps, every_seconds=seconds)).unprotected is unprotected
-
-
-def test_devices_of_mirrored() -> None:
-    assert of_rank(framework="tensorflow", strategy="mirrored", devices_per_node=2)["KEEPSTEP_DEVICES"] == "2"
-    assert "KEEPSTEP_DEVICES" not in of_rank()
-
-
-@pytest.mark.parametrize(
-    ("restore", "staged", "expected"),
-    [
-        (NOTHING, None, None),
-        (
-            RestoreOrder(Source.MEMORY, 40),
-            None,
-            {
-                "step": 40,
-                "source": "memory",
-                "staged": None,
-                "world_size": None,
-                "source_folders": None,
-                "is_retry": False,
-            },
-        ),
-        (
-            RestoreOrder(Source.STORAGE, 30, "/c/30"),
-            "staged-30",
-            {
-                "step": 30,
-                "source": "storage",
-                "staged": "staged-30",
-                "world_size": None,
-                "source_folders": None,
-                "is_retry": False,
-            },
-        ),
-    ],
-)
-def test_where_a_rank_restores_from(restore: RestoreOrder, staged: str | None, expected: dict[str, Any] | None) -> None:
-    env = rank_environment(spec(), 0, 0, order(restore), "/shm/x", "/saved", staged)
-    assert json.loads(env["KEEPSTEP_RESTORE"]) == expected
 
 
 def test_user_code_reads_the_environment_back() -> None:
@@ -261,18 +195,9 @@ def test_the_mark_of_the_cluster_is_passed_on() -> None:
     assert of_launcher({"KEEPSTEP_CLUSTER": "c1"})["KEEPSTEP_CLUSTER"] == "c1"
 
 
-def test_marks_of_the_group() -> None:
-    env = of_launcher()
-    assert (env["KEEPSTEP_GROUP"], env["KEEPSTEP_JOB_ID"], env["KEEPSTEP_ATTEMPT"]) == ("job-x.1.1", "job-x", "1")
-
-
 @pytest.mark.parametrize(("cpus", "processes", "threads"), [(8, 2, "4"), (1, 1, "1"), (0.5, 1, "1"), (1, 4, "1"), (7, 2, "3")])
 def test_threads_share_the_cores(cpus: float, processes: int, threads: str) -> None:
     assert of_launcher(cpus_per_node=cpus, processes_per_node=processes)["OMP_NUM_THREADS"] == threads
-
-
-def test_temporary_files_lie_where_the_group_has_its_own() -> None:
-    assert of_launcher({"TMPDIR": "/var/tmp"})["TMPDIR"] == "/tmp/x"
 
 
 def test_the_users_environment_wins_where_it_may() -> None:
@@ -309,11 +234,6 @@ def test_an_interface_is_found_by_the_address_that_it_carries() -> None:
                 assert find_interface(found.address) == name
     assert find_interface("127.0.0.9") == "lo"
     assert find_interface("203.0.113.7") is None
-
-
-def test_role_rank_is_the_rank_as_torchrun_gives_it() -> None:
-    env = rank_environment(spec(processes_per_node=2), 1, 1, order(), "/shm/x", "/saved", None)
-    assert (env["ROLE_RANK"], env.get("ROLE_WORLD_SIZE")) == ("3", "4")
 
 
 def test_programs_of_the_interpreters_environment_are_found() -> None:

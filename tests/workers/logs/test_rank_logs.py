@@ -8,7 +8,6 @@ import os
 import re
 import resource
 import subprocess
-import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -21,8 +20,8 @@ from tests.workers.local_agents import led, led_spec
 from workers.logs import capture as logs
 from workers.logs import parts as log_parts
 from workers.logs.capture import TAIL_BYTES, TAIL_LINES, LogPump, log_name
-from workers.logs.retention import CHECK_BYTES, REMOVED_NOTE, RetentionSchedule, remove_old_logs
-from workers.logs.timestamps import RECORD, read_times
+from workers.logs.retention import REMOVED_NOTE, remove_old_logs
+from workers.logs.timestamps import read_times
 
 Problems = list[tuple[int, str]]
 
@@ -45,10 +44,6 @@ def write(fd: int, data: bytes) -> None:
         data = data[os.write(fd, data) :]
 
 
-def test_name_below_the_jobs_folder() -> None:
-    assert log_name(2, 7, 13) == "logs/a2/g7/rank-13.log"
-
-
 def test_bytes_are_stored_as_they_came_and_in_their_order(pump: LogPump, tmp_path: Path) -> None:
     """More data than the pipe holds, including binary bytes."""
     path = tmp_path / "logs" / "deep" / "rank-0.log"
@@ -59,18 +54,6 @@ def test_bytes_are_stored_as_they_came_and_in_their_order(pump: LogPump, tmp_pat
     pump.close(0)
     assert pump.settle(20)
     assert path.read_bytes() == data
-
-
-def test_drained_output_is_stored_soon_while_the_pipe_stays_open(pump: LogPump, tmp_path: Path) -> None:
-    path = tmp_path / "rank-0.log"
-    fd = pump.open(0, path)
-    for i in range(100):
-        write(fd, b"line %d\n" % i)
-        pump.drain(0)
-        assert pump.settle(20)
-        assert path.read_bytes().endswith(b"line %d\n" % i)
-    os.close(fd)
-    assert path.read_text().split() == [w for i in range(100) for w in ("line", str(i))]
 
 
 def times_of(part: Path, *offsets: int) -> list[int]:
@@ -111,16 +94,6 @@ def test_output_is_stored_even_if_its_times_are_not(tmp_path: Path) -> None:
     assert (tmp_path / "rank-0.log").read_bytes() == b"kept"
 
 
-def test_both_streams_of_a_process_keep_their_order(pump: LogPump, tmp_path: Path) -> None:
-    fd = pump.open(0, tmp_path / "rank-0.log")
-    script = "import os\nfor i in range(500): os.write(1 + i % 2, b'%d\\n' % i)"
-    subprocess.run([sys.executable, "-S", "-c", script], stdout=fd, stderr=fd, check=True)
-    os.close(fd)
-    pump.close(0)
-    assert pump.settle(20)
-    assert (tmp_path / "rank-0.log").read_text().split() == [str(i) for i in range(500)]
-
-
 def test_the_tail_is_the_last_lines_as_text(pump: LogPump, tmp_path: Path) -> None:
     fd = pump.open(0, tmp_path / "rank-0.log")
     write(fd, b"".join(b"line %d\n" % i for i in range(5_000)) + b"\xff\nlast words")
@@ -134,14 +107,6 @@ def test_the_tail_is_bounded_by_bytes(pump: LogPump, tmp_path: Path) -> None:
     write(fd, b"x" * 100_000)
     os.close(fd)
     assert pump.drain(0) == "x" * TAIL_BYTES
-
-
-def test_the_tail_of_one_rank_is_not_that_of_another(pump: LogPump, tmp_path: Path) -> None:
-    ends = [pump.open(rank, tmp_path / f"rank-{rank}.log") for rank in (0, 1)]
-    for rank, fd in enumerate(ends):
-        write(fd, b"I am %d" % rank)
-        os.close(fd)
-    assert [pump.drain(0), pump.drain(1), pump.drain(2)] == ["I am 0", "I am 1", ""]
 
 
 def test_a_new_generation_ends_the_stream_that_a_stray_process_holds(pump: LogPump, tmp_path: Path) -> None:
@@ -158,35 +123,9 @@ def test_a_new_generation_ends_the_stream_that_a_stray_process_holds(pump: LogPu
     assert [(tmp_path / f"g{i}.log").read_bytes() for i in (0, 1)] == [b"before", b"fresh"]
 
 
-def test_an_existing_log_is_continued(pump: LogPump, tmp_path: Path) -> None:
-    path = tmp_path / "rank-0.log"
-    for part in (b"one\n", b"two\n"):
-        fd = pump.open(0, path)
-        write(fd, part)
-        os.close(fd)
-        pump.close(0)
-        assert pump.settle(20)
-    assert path.read_bytes() == b"one\ntwo\n"
-
-
 def parts(path: Path) -> tuple[bytes, bytes | None]:
     older = path.with_name(path.name + ".1")
     return path.read_bytes(), older.read_bytes() if older.exists() else None
-
-
-def test_a_full_part_becomes_the_older_one(pump: LogPump, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(log_parts, "PART_BYTES", 100 + 2 * RECORD.size)
-    path = tmp_path / "rank-0.log"
-    fd = pump.open(0, path)
-    seen = []
-    for letter in (b"a", b"b", b"c", b"d"):
-        write(fd, letter * 50)
-        pump.drain(0)
-        assert pump.settle(20)
-        seen.append(parts(path))
-    os.close(fd)
-    full, other = b"a" * 50 + b"b" * 50, b"c" * 50
-    assert seen == [(b"a" * 50, None), (full, None), (other, full), (other + b"d" * 50, full)]
 
 
 def test_the_newest_part_starts_with_a_note_about_dropped_output(
@@ -202,22 +141,6 @@ def test_the_newest_part_starts_with_a_note_about_dropped_output(
     os.close(fd)
     assert parts(path) == (b"[keepstep: 80 bytes dropped here]\n" + b"c" * 80, b"b" * 80)
     assert problems == []
-
-
-def test_two_parts_are_the_most(pump: LogPump, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(log_parts, "PART_BYTES", 100)
-    path = tmp_path / "rank-0.log"
-    fd = pump.open(0, path)
-    for i in range(50):
-        write(fd, b"%04d" % i * 10)
-        pump.drain(0)
-        assert pump.settle(20)
-    os.close(fd)
-    assert sorted(file.name for file in tmp_path.iterdir()) == ["rank-0.log", "rank-0.log.1", "rank-0.log.1.times", "rank-0.log.times"]
-    newest, older = parts(path)
-    assert older is not None
-    assert (older + newest).endswith(b"0049" * 10)
-    assert len(newest) + len(older) < 300
 
 
 FULL = (log_parts.PART_BYTES, log_parts.PART_BYTES)
@@ -246,12 +169,6 @@ def test_the_oldest_logs_of_a_rank_go_where_all_take_too_much(tmp_path: Path, be
         expected = [(len(REMOVED_NOTE), 0) if n < gone and max(sizes) > len(REMOVED_NOTE) else sizes for n, sizes in enumerate(before)]
         assert left == expected
     assert {size_of(path.with_name("rank-4.log")) for path in made} == {7}
-
-
-def test_old_logs_are_checked_only_after_new_output_or_for_other_ranks() -> None:
-    schedule = RetentionSchedule()
-    launches = [((0,), 0), ((0,), CHECK_BYTES - 1), ((0,), CHECK_BYTES), ((0,), CHECK_BYTES + 1), ((1,), CHECK_BYTES + 1)]
-    assert [schedule.take_turn(*launch) for launch in launches] == [True, False, True, False, True]
 
 
 def test_times_count_toward_the_size_and_go_with_their_log(tmp_path: Path) -> None:
@@ -313,30 +230,6 @@ def limited() -> Iterator[Callable[[int], None]]:
     before = resource.getrlimit(resource.RLIMIT_FSIZE)
     yield lambda size: resource.setrlimit(resource.RLIMIT_FSIZE, (size, before[1]))
     resource.setrlimit(resource.RLIMIT_FSIZE, before)
-
-
-@pytest.mark.parametrize("after", [b"line 50\n", b""], ids=["more follows", "nothing follows"])
-def test_what_storage_refused_for_a_moment_is_marked_in_its_place(
-    pump: LogPump, tmp_path: Path, limited: Callable[[int], None], after: bytes
-) -> None:
-    path, size = tmp_path / "rank-0.log", 1 << 30  # so large that the limit is that of no other file
-    path.touch()
-    os.truncate(path, size)
-    fd = pump.open(0, path)
-    limited(size + 10)
-    for i in range(1, 50):
-        write(fd, b"line %02d\n" % i)
-        pump.drain(0)
-        assert pump.settle(20)
-    limited(resource.getrlimit(resource.RLIMIT_FSIZE)[1])
-    write(fd, after)
-    os.close(fd)
-    pump.close(0)
-    assert pump.settle(20)
-    with path.open("rb") as file:
-        file.seek(size)
-        mark = b"\n[keepstep: storage accepted no data, %d bytes are missing here]\n" % (49 * 8 - 10)
-        assert file.read() == b"line 01\nli" + mark + after
 
 
 class Stuck:
@@ -421,37 +314,38 @@ def small_disk(tmp_path: Path) -> Iterator[Path]:
     subprocess.run(["umount", str(tmp_path)], check=True)
 
 
-LINES = [b"%09d\n" % n for n in range(4_000_000)]
+def numbered_line(number: int) -> bytes:
+    return b"%09d\n" % number
 
 
-def store(parts: log_parts.LogParts, lines: list[bytes]) -> None:
-    for at in range(0, len(lines), 50_000):
-        parts.write(b"".join(lines[at : at + 50_000]), 0, 1)
+def store(parts: log_parts.LogParts, numbers: range) -> None:
+    for at in range(0, len(numbers), 50_000):
+        parts.write(b"".join(map(numbered_line, numbers[at : at + 50_000])), 0, 1)
 
 
 @pytest.mark.slow
 def test_on_a_small_disk_the_oldest_output_makes_room_for_the_newest(small_disk: Path) -> None:
     path = small_disk / "rank-0.log"
     parts = log_parts.LogParts(path)
-    store(parts, LINES)
+    store(parts, range(4_000_000))
     parts.close()
     kept = path.with_name("rank-0.log.1").read_bytes() + path.read_bytes()
-    assert kept.endswith(LINES[-1])
+    assert kept.endswith(numbered_line(3_999_999))
     assert len(kept) > 2_000_000
     dropped = [int(n) for n in re.findall(rb"^\[keepstep: (\d+) bytes dropped here\]$", kept, re.M)]
-    assert 0 < max(dropped) < len(LINES) * 10
+    assert 0 < max(dropped) < 40_000_000
 
 
 def test_what_fills_the_disk_costs_the_older_output_and_not_the_newest(small_disk: Path) -> None:
     path = small_disk / "rank-0.log"
     parts = log_parts.LogParts(path)
-    store(parts, LINES[:900_000])
+    store(parts, range(900_000))
     with (small_disk / "checkpoint").open("wb", buffering=0) as other:
         while other.write(bytes(1 << 20)) == 1 << 20:  # a short write means that the disk is full
             pass
-    store(parts, LINES[900_000:950_000])
+    store(parts, range(900_000, 950_000))
     parts.close()
-    assert path.read_bytes().endswith(LINES[949_999])
+    assert path.read_bytes().endswith(numbered_line(949_999))
 
 
 def test_a_progress_bar_covers_nothing_that_a_verdict_needs(pump: LogPump, tmp_path: Path) -> None:

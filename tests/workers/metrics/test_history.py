@@ -44,7 +44,7 @@ def series_of(values: dict[int, float]) -> SeriesArray:
         ({1: 1, 2: NAN, 3: -math.inf, 4: 1e300}, 2, [[2, NAN, 1, 1], [4, NAN, NAN, NAN]]),
     ],
 )
-def test_buckets(values: dict[int, float], points: int, expected: list[list[float]]) -> None:
+def test_a_bucket_has_the_mean_minimum_and_maximum_of_its_steps(values: dict[int, float], points: int, expected: list[list[float]]) -> None:
     series = series_of(values)
     np.testing.assert_equal(coarsen_series(series, choose_level(series, points))[:, [STEP, MEAN, MIN, MAX]], expected)
 

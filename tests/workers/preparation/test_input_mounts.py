@@ -17,7 +17,9 @@ from workers.preparation.input_mounts import list_input_mounts
     ("mode", "foreign", "keeps_path"),
     [(0o755, "disk/set", True), (0o1777, None, True), (0o1777, "disk/set", False), (0o775, None, True), (0o755, "disk", False)],
 )
-def test_own_path(tmp_path: Path, mode: int, foreign: str | None, keeps_path: bool) -> None:
+def test_an_input_keeps_its_path_unless_another_user_can_redirect_it(
+    tmp_path: Path, mode: int, foreign: str | None, keeps_path: bool
+) -> None:
     (tmp_path / "disk/set").mkdir(parents=True)
     (tmp_path / "disk").chmod(mode)
     (tmp_path / "link").symlink_to("disk/set")

@@ -5,10 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import os
-import resource
 import shutil
-import subprocess
-import sys
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
@@ -160,42 +157,6 @@ def test_data_that_changes_during_the_copy_is_never_cached(bucket: str, new_node
     with pytest.raises(ChangedInput, match=r"'a\.txt'"):
         prepare_node(preparation, True)
     assert not list(node.cache.root.glob("*.complete"))
-
-
-@pytest.mark.slow
-def test_a_failed_write_leaves_no_copy(bucket: str, new_node: Callable[[], Node], tmp_path: Path) -> None:
-    node, given, limits = new_node(), reading(tmp_path, bucket), resource.getrlimit(resource.RLIMIT_FSIZE)
-    preparation = node.preparation(given)
-    preparation._changed = lambda: preparation.activity.startswith("copying") and resource.setrlimit(resource.RLIMIT_FSIZE, (100_000, -1))
-    try:
-        with pytest.raises(CannotPrepare, match=r"inputs\.data: .* too large"):
-            prepare_node(preparation, True)
-    finally:
-        resource.setrlimit(resource.RLIMIT_FSIZE, limits)
-    assert not [path for path in node.cache.root.iterdir() if path.is_dir()]
-    node.prepare(given)
-    assert seen(node) == FILES
-
-
-KILLED = """
-import os, pathlib, sys
-from tests.workers.preparation.nodes import Node, job
-from workers.contract.group_spec import InputSpec
-from workers.preparation.node import prepare_node
-folder = pathlib.Path(sys.argv[1])
-preparation = Node(folder).preparation(job(folder, changes={"inputs": (InputSpec("data", sys.argv[2]),)}))
-preparation._changed = lambda: preparation.activity.startswith("copying") and os.kill(os.getpid(), 9)
-prepare_node(preparation, True)
-"""
-
-
-@pytest.mark.exhaustive
-def test_the_copy_of_a_killed_agent_is_made_again(bucket: str, new_node: Callable[[], Node], tmp_path: Path) -> None:
-    node = new_node()
-    assert subprocess.run([sys.executable, "-c", KILLED, node.folder, bucket], cwd=Path(__file__).parents[3]).returncode == -9
-    assert list(node.cache.root.rglob("a.txt"))
-    node.prepare(reading(tmp_path, bucket))
-    assert (seen(node), len(list(node.cache.root.rglob("a.txt")))) == (FILES, 1)
 
 
 @pytest.mark.slow

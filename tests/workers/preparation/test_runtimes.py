@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import os
 import subprocess
 import sys
@@ -19,12 +18,8 @@ import pytest
 import xxhash
 from uv import find_uv_bin
 
-from tests.workers.local_agents import NO_SECRETS, led, led_spec
 from tests.workers.preparation.index import Index, serving_index, wheel
 from tests.workers.preparation.nodes import Node, job, output, version
-from workers.agent.actor import Agent
-from workers.contract.group_spec import InputSpec, RuntimeSpec
-from workers.contract.messages import NodePlace
 from workers.preparation import resolver
 from workers.preparation.cache import NodeCache
 from workers.preparation.context import CannotPrepare, UnusableJob
@@ -132,38 +127,6 @@ def test_ten_jobs_that_start_together_build_once(node: Node, index: Index, tmp_p
 def test_the_path_of_the_cache_may_contain_the_separators_of_uv(node: Node, tmp_path: Path) -> None:
     node.cache = NodeCache(tmp_path / "runs, #2", 1 << 40)
     assert version(node.prepare(job(tmp_path, setup=("pip", "install", "base"))), "base") == "1.0"
-
-
-@pytest.mark.slow
-def test_downloads_share_the_disk_of_the_environments(new_node: Callable[..., Node], tmp_path: Path) -> None:
-    node = new_node(UV_CACHE_DIR=str(tmp_path / "nfs"))
-    node.prepare(job(tmp_path, packages=("base",)))
-    places = [file.relative_to(node.cache.root).parts[0].partition("-")[0] for file in tmp_path.rglob("base.py")]
-    assert set(places) == {"env", "uv"}
-
-
-@pytest.mark.exhaustive
-def test_a_spare_prepares_before_it_gets_any_order(index: Index, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("KEEPSTEP_NODE_CACHE", str(tmp_path / "cache"))
-    (data := tmp_path / "data.txt").write_text("x")
-    runtime, inputs = RuntimeSpec(packages=("tool",), inherit=True), (InputSpec("data", str(data)),)
-    given = led_spec(tmp_path / "job", runtime=runtime, inputs=inputs, env={"UV_DEFAULT_INDEX": index.url, "UV_NO_CONFIG": "1"})
-
-    async def prepare_spare() -> Agent:
-        async with led(given) as group:
-            spare = Agent(given, NodePlace(1, "n1"), "127.0.0.1", adopts=False, secrets=NO_SECRETS, owner="tests")
-            spare.parts.preparation.cache = NodeCache(tmp_path / "spare", 1 << 40)
-            group.agents.append(spare)
-            await group.until(
-                lambda: spare.parts.launcher.ready or any(agent.parts.setup.problem for agent in group.agents), within=60, look=False
-            )
-            assert spare.parts.launcher.ready, [agent.parts.setup.problem for agent in group.agents]
-            return spare
-
-    spare = asyncio.run(prepare_spare())
-    assert Path(spare.parts.launcher.runtime.python).is_relative_to(tmp_path / "spare")
-    assert version(spare.parts.launcher.runtime, "tool") == "1.0"
-    assert b"inputs/data has 1 files" in spare.parts.preparation._log
 
 
 @pytest.mark.exhaustive

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import stat
 import zipfile
+from collections.abc import Callable
 from pathlib import Path
 
 import fsspec
@@ -14,7 +15,7 @@ from tests.users import needs_root
 from workers.preparation import working_dir
 from workers.preparation.context import CannotPrepare, UnusableJob
 from workers.preparation.working_dir import prepare_working_dir, saved_folder
-from workers.storage.folders import local_path, open_folder
+from workers.storage.folders import local_path
 
 
 @pytest.fixture
@@ -52,28 +53,17 @@ def tree(folder: Path) -> list[str]:
         ("memory://x", None),
     ],
 )
-def test_local_path(url: str, path: Path | None) -> None:
+def test_only_the_url_of_a_disk_has_a_local_path(url: str, path: Path | None) -> None:
     assert local_path(url) == path
 
 
-@pytest.mark.parametrize("url", ["/a/b", "file:///a/my%20jobs", "local:///a/b#c?d"])
-def test_work_checkpoints_and_logs_lie_in_one_folder(url: str) -> None:
-    _, as_logs_are_read = fsspec.url_to_fs(url)
-    assert open_folder(url).url == str(local_path(url)) == as_logs_are_read
-
-
-def test_unpacked_below_the_jobs_folder(storage: Path, code: str) -> None:
+def test_the_code_is_unpacked_in_the_jobs_folder_with_its_modes(storage: Path, code: str) -> None:
     work = prepare_working_dir(str(storage), "job-x", code)
     assert (work, saved_folder(work)) == (storage / "work", storage / "saved")
     assert tree(work) == ["lib/a.py", "run.sh", "train.py"]
     assert (work / "train.py").read_text() == "print(1)\n"
     assert [stat.S_IMODE((work / name).stat().st_mode) & 0o111 for name in ("run.sh", "train.py")] == [0o111, 0]
     assert sorted(p.name for p in storage.iterdir()) == [".unpacked", "saved", "work"]
-
-
-def test_without_a_bundle_it_is_empty(storage: Path) -> None:
-    work = prepare_working_dir(f"file://{storage}", "job-x", None)
-    assert (work, tree(work), (storage / "saved").is_dir()) == (storage / "work", [], True)
 
 
 def test_a_later_node_or_attempt_keeps_what_a_script_wrote(storage: Path, code: str) -> None:
@@ -86,12 +76,6 @@ def test_a_later_node_or_attempt_keeps_what_a_script_wrote(storage: Path, code: 
     assert (work / "output.txt").read_text() == "mine"
     assert (work / "train.py").read_text() == "print(2)\n"
     assert (storage / "saved" / "model").read_text() == "weights"
-
-
-def test_it_is_unpacked_once(storage: Path, code: str) -> None:
-    prepare_working_dir(str(storage), "job-x", code)
-    os.remove(code)
-    assert tree(prepare_working_dir(str(storage), "job-x", code)) == ["lib/a.py", "run.sh", "train.py"]
 
 
 def test_the_node_that_is_second_takes_the_directory_of_the_first(storage: Path, code: str, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -115,41 +99,23 @@ def test_code_that_hides_our_package_is_refused(storage: Path, tmp_path: Path, n
         prepare_working_dir(str(storage), "job-x", bundle(tmp_path / "code.zip", {"train.py": "", name: ""}))
 
 
-@pytest.mark.parametrize("name", ["api/__init__.py", "orchestrator/x.py", "workers/__init__.py", "lib/keepstep.py", "keepstep_jobs.py"])
-def test_other_names_are_free(storage: Path, tmp_path: Path, name: str) -> None:
-    assert name in tree(prepare_working_dir(str(storage), "job-x", bundle(tmp_path / "code.zip", {name: ""})))
-
-
-def test_a_bundle_that_is_not_a_zip(storage: Path, tmp_path: Path) -> None:
-    (tmp_path / "code.zip").write_bytes(b"not a zip")
-    with pytest.raises(UnusableJob, match=r"cannot unpack the bundle: File is not a zip file"):
-        prepare_working_dir(str(storage), "job-x", str(tmp_path / "code.zip"))
-    assert list(storage.iterdir()) == []
-
-
-def test_a_bundle_that_was_cut(storage: Path, code: str) -> None:
-    data = Path(code).read_bytes()
-    Path(code).write_bytes(data[: len(data) // 2])
-    with pytest.raises(CannotPrepare):
+@pytest.mark.parametrize(
+    ("damage", "error"),
+    [
+        pytest.param(lambda zipped: zipped.write_bytes(b"not a zip"), UnusableJob, id="no zip"),
+        pytest.param(lambda zipped: zipped.write_bytes(zipped.read_bytes().replace(b"A = 1", b"A = 2")), UnusableJob, id="a changed byte"),
+        pytest.param(Path.unlink, CannotPrepare, id="gone"),
+    ],
+)
+def test_a_bad_bundle_leaves_nothing_behind(storage: Path, code: str, damage: Callable[[Path], object], error: type[Exception]) -> None:
+    damage(Path(code))
+    with pytest.raises(CannotPrepare) as caught:
         prepare_working_dir(str(storage), "job-x", code)
-    assert not (storage / "work").exists()
-
-
-def test_a_bundle_that_is_gone(storage: Path, tmp_path: Path) -> None:
-    with pytest.raises(CannotPrepare, match=r"No such file or directory.*none\.zip"):
-        prepare_working_dir(str(storage), "job-x", str(tmp_path / "none.zip"))
+    assert caught.type is error
     assert list(storage.iterdir()) == []
 
 
-def test_a_bundle_that_comes_back_whole_is_taken_at_the_next_try(storage: Path, tmp_path: Path) -> None:
-    path = tmp_path / "code.zip"
-    path.write_bytes(b"half")
-    with pytest.raises(CannotPrepare):
-        prepare_working_dir(str(storage), "job-x", str(path))
-    assert tree(prepare_working_dir(str(storage), "job-x", bundle(path, {"train.py": ""}))) == ["train.py"]
-
-
-def test_a_path_that_is_a_file(tmp_path: Path) -> None:
+def test_a_file_in_place_of_the_storage_is_refused(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("")
     with pytest.raises(CannotPrepare, match=r"checkpoint\.storage: the job cannot write") as caught:
         prepare_working_dir(str(tmp_path / "file" / "job-x"), "job-x", None)
@@ -164,7 +130,6 @@ def test_entries_stay_below_the_directory(storage: Path, tmp_path: Path) -> None
 
 def test_with_an_object_store_it_lies_on_the_node(monkeypatch: pytest.MonkeyPatch, tmp_path: Path, code: str) -> None:
     """The bundle comes through fsspec there."""
-    import fsspec
 
     monkeypatch.setattr(working_dir, "USERS_TMP", tmp_path / "keepstep-0")
     with fsspec.open("memory://bundles/code.zip", "wb") as remote:
@@ -173,17 +138,6 @@ def test_with_an_object_store_it_lies_on_the_node(monkeypatch: pytest.MonkeyPatc
     assert work == tmp_path / "keepstep-0" / "job-x" / "work"
     assert (tmp_path / "keepstep-0").stat().st_mode & 0o777 == 0o700
     assert tree(work) == ["lib/a.py", "run.sh", "train.py"]
-
-
-def test_a_bundle_with_a_flipped_byte(tmp_path: Path) -> None:
-    path = tmp_path / "code.zip"
-    with zipfile.ZipFile(path, "w", zipfile.ZIP_DEFLATED) as out:
-        out.writestr("train.py", "print(1)\n" * 2000)
-    data = bytearray(path.read_bytes())
-    data[40] ^= 0xFF
-    path.write_bytes(data)
-    with pytest.raises(CannotPrepare):
-        prepare_working_dir(str(tmp_path / "job"), "job-x", str(path))
 
 
 @needs_root

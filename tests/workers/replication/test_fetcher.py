@@ -85,11 +85,6 @@ def damage_block(piece: memoryview) -> None:
         piece[9] ^= 1
 
 
-def test_a_valid_slot_needs_no_source(tmp_path: Path) -> None:
-    write(tmp_path)
-    assert not SnapshotFetcher(tmp_path).complete_slot(wanted())
-
-
 @pytest.mark.parametrize(("damage", "blocks"), [("block", 1), ("description", 0), ("end", 2)])
 def test_a_repair_takes_only_what_is_damaged(tmp_path: Path, peer: PeerSource, damage: str, blocks: int) -> None:
     path, way = write(tmp_path), Way(peer)
@@ -124,10 +119,10 @@ def test_a_broken_connection_is_resumed_however_long_it_has_run(tmp_path: Path, 
     assert sum(way.pieces) == read_header(slot_path(tmp_path, 1, 0)).end - HEADER + BLOCK
 
 
-def test_verifying_a_slot_counts_as_progress(tmp_path: Path) -> None:
+def test_a_valid_slot_needs_no_source_and_its_check_counts_as_progress(tmp_path: Path) -> None:
     write(tmp_path)
     ticks: list[int] = []
-    SnapshotFetcher(tmp_path, ticks.append).complete_slot(wanted())
+    assert not SnapshotFetcher(tmp_path, ticks.append).complete_slot(wanted())
     assert sum(ticks) > NOISE.size
 
 

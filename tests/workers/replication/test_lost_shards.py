@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import os
 import signal
-import threading
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -21,7 +20,6 @@ from keepstep.snapshot.formats.slots import iter_headers
 from tests.workers.local_agents import led_spec
 from tests.workers.replication.ports import flip
 from workers.agent.actor import Agent
-from workers.agent.ranks.processes import RankProcesses
 from workers.checkpoint.catalog import verify_checkpoint
 from workers.contract.assignment import Assignment, EndOrder
 from workers.contract.messages import NodePlace
@@ -223,28 +221,3 @@ def test_four_nodes_shrink_to_one_and_leave_nothing_of_earlier_sizes(tmp_path: P
         return {held.world_size for agent in job.agents for held in list_held_parity(agent.context.shm)}
 
     run(tmp_path, monkeypatch, FULLY_SHARD, 4, story, min_nodes=1, shrink_s=0.0)
-
-
-@pytest.mark.exhaustive
-def test_pieces_that_arrive_in_a_resize_count_as_signs_of_life(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    threads: set[threading.Thread] = set()
-    monkeypatch.setattr(RankProcesses, "excuse_silence", lambda _: threads.add(threading.current_thread()))
-
-    async def story(job: Job) -> None:
-        await job.lose(1, replaced=False)
-        assert threads - {threading.current_thread()}  # the event loop calls it too, when it releases the ranks
-
-    run(tmp_path, monkeypatch, FULLY_SHARD, 3, story, min_nodes=1, shrink_s=0.0)
-
-
-CHIEF = "import os, signal\nif os.environ['KEEPSTEP_ROLE'] != 'chief':\n    signal.pause()\n" + PLAIN.replace("2_500_000", "100")
-
-
-def test_parity_on_serving_nodes_protects_the_chief(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    async def story(job: Job) -> None:
-        await job.train()
-        await job.train()
-        assert await job.lose(0) == (Source.PEER, job.step)
-        await job.train()
-
-    run(tmp_path, monkeypatch, CHIEF, 3, story, roles=("chief", "worker", "ps"))

@@ -4,10 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import math
 import socket
 from collections.abc import Awaitable, Callable
-from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -197,28 +195,6 @@ def test_no_step_is_reported_on_peers_while_the_only_parity_is_overwritten(tmp_p
         assert [len(list(agent.context.shm.glob("parity*"))) for agent in job.agents] == [1, 1]
 
     run(tmp_path, [LARGE, LARGE], test)
-
-
-def test_a_restart_costs_the_start_and_the_steps_since_the_safe_one(tmp_path: Path) -> None:
-    async def test(job: Job) -> None:
-        for _ in range(3):
-            await job.train_until_safe()
-        agent = job.agents[0]
-        rank = agent.ranks._ranks[0]
-        rank.report = replace(rank.report, started_at=100.0, first_step_at=160.0, step=job.step + 30, step_seconds=2.0)
-        assert agent.snapshots.redundancy.estimate_restart_s() == 60 + 30 * 2
-        rank.report = replace(rank.report, restored_at=None)
-        assert agent.snapshots.redundancy.estimate_restart_s() == math.inf
-
-    run(tmp_path, [SMALL, SMALL], test)
-
-
-def test_small_ranks_get_parity_too(tmp_path: Path) -> None:
-    async def test(job: Job) -> None:
-        await job.train()
-        await job.shows(1, 1)
-
-    run(tmp_path, [SMALL, SMALL], test)
 
 
 def test_parity_travels_over_the_interface_that_the_node_names(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

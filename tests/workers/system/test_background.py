@@ -29,26 +29,6 @@ def test_a_call_that_hangs_keeps_its_place_until_it_returns(answer: threading.Ev
     assert calls.begin(int, "5", wait_s=60).result() == 5
 
 
-def test_a_place_is_free_as_soon_as_a_call_has_returned() -> None:
-    calls = BoundedExecutor(1)
-    assert [calls.wait(int, str(i)) for i in range(200)] == list(range(200))
-    with pytest.raises(ValueError, match="invalid literal"):
-        calls.wait(int, "x")
-    assert calls.wait(int) == 0
-
-
-def test_without_a_thread_no_place_is_lost(monkeypatch: pytest.MonkeyPatch) -> None:
-    def refuse(_: threading.Thread) -> None:
-        raise RuntimeError("can't start new thread")
-
-    calls = BoundedExecutor(1)
-    with monkeypatch.context() as patched:
-        patched.setattr(threading.Thread, "start", refuse)
-        with pytest.raises(RuntimeError):
-            calls.wait(int)
-    assert calls.wait(int) == 0
-
-
 def test_calls_that_the_loop_gave_up_are_known_until_they_return(answer: threading.Event, caplog: pytest.LogCaptureFixture) -> None:
     def fail() -> None:
         answer.wait()

@@ -32,7 +32,7 @@ def test_a_successor_is_never_behind(monkeypatch: pytest.MonkeyPatch) -> None:
     assert second.now() >= sent
 
 
-def test_only_looks_that_come_much_too_late_are_lapses(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_only_a_call_that_is_much_too_late_counts_as_a_stall(monkeypatch: pytest.MonkeyPatch) -> None:
     times = iter([0.0, 0.5, 0.6, 1.5, 11.5, 12.0])
     monkeypatch.setattr(clock, "seconds_since_boot", lambda: next(times))
     attention = StallDetector(0.5)

@@ -11,7 +11,9 @@ from workers.system import memory_limits, process_limits
 
 
 @pytest.mark.parametrize(("controllers", "usable"), [("cpu memory pids", True), ("cpu pids", False)])
-def test_it_goes_beside_the_service(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, controllers: str, usable: bool) -> None:
+def test_a_jobs_cgroup_goes_beside_that_of_the_service(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, controllers: str, usable: bool
+) -> None:
     (service := tmp_path / "worker.service").mkdir()
     (service / "cgroup.subtree_control").write_text("")
     (tmp_path / "cgroup.subtree_control").write_text(controllers)

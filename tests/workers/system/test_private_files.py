@@ -89,7 +89,7 @@ def test_an_open_folder_of_ours_is_closed(open_place: Path) -> None:
     assert modes(open_place / "folder", open_place / "new" / "folder") == [0o700, 0o700]
 
 
-def test_a_private_file(open_place: Path) -> None:
+def test_only_the_owner_can_read_a_private_file(open_place: Path) -> None:
     with open(open_place / "log", "a", opener=private_opener) as file:
         file.write("x")
     assert modes(open_place / "log") == [0o600]

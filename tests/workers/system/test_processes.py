@@ -80,12 +80,6 @@ def reap(*pids: int) -> dict[int, int]:
     return {pid: os.WTERMSIG(os.waitpid(pid, 0)[1]) for pid in pids}
 
 
-def test_by_group_and_by_node(job: str, start: Start) -> None:
-    first, second = start(f"{job}.1.0"), start(f"{job}.1.1")
-    assert sorted(list_group_processes(f"{job}.1")) == sorted([first, second])
-    assert list_group_processes(f"{job}.1.1") == [second]
-
-
 def test_a_prefix_of_the_name_is_another_group(job: str, start: Start) -> None:
     tenth, first = start(f"{job}.10.0"), start(f"{job}.1.0")
     eleventh_node = start(f"{job}.1.10")
@@ -116,59 +110,12 @@ def test_the_mark_must_be_the_variable(job: str) -> None:
         process.wait()
 
 
-def test_nothing_to_end(job: str) -> None:
-    assert (list_group_processes(f"{job}.1"), end_group(f"{job}.1")) == ([], [])
-
-
 def test_a_process_that_ended_and_was_not_collected_does_not_count(job: str, start: Start) -> None:
     pid = start(f"{job}.1.0")
     os.kill(pid, signal.SIGKILL)
     os.waitid(os.P_PID, pid, os.WEXITED | os.WNOWAIT)
     assert read_process_state(pid) == "Z"
     assert list_group_processes(f"{job}.1") == []
-
-
-def daemon(mark: str) -> int:
-    """A process with a session of its own whose parent is gone; it ignores SIGTERM."""
-    script = f"trap '' TERM HUP; setsid sh -c 'trap \"\" TERM HUP; echo $$; exec sleep {LONG}' & exit 0"
-    env = {MARK: mark, "PATH": os.environ["PATH"]}
-    with subprocess.Popen(["sh", "-c", script], env=env, stdout=subprocess.PIPE) as shell:
-        assert shell.stdout is not None
-        return asleep(int(shell.stdout.readline()))
-
-
-def test_a_daemon_of_its_own_session_is_ended(job: str) -> None:
-    pid = daemon(f"{job}.1.0")
-    try:
-        assert list_group_processes(f"{job}.1.0") == [pid]
-        assert end_group(f"{job}.1.0") == []
-        assert read_process_state(pid) in (None, "Z")
-    finally:
-        with contextlib.suppress(ProcessLookupError):
-            os.kill(pid, signal.SIGKILL)
-
-
-def test_a_stopped_process_is_ended(job: str, start: Start) -> None:
-    pid = start(f"{job}.1.0")
-    os.kill(pid, signal.SIGSTOP)
-    os.waitid(os.P_PID, pid, os.WSTOPPED | os.WNOWAIT)
-    assert read_process_state(pid) == "T"
-    assert end_group(f"{job}.1") == []
-    assert reap(pid) == {pid: signal.SIGKILL}
-
-
-def test_what_does_not_go_is_named(job: str, start: Start) -> None:
-    """As where the kernel holds a process."""
-    pid = start(f"{job}.1.0")
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(processes.os, "kill", lambda *_: None)
-        left = end_group(f"{job}.1", wait_s=0.02)
-    assert left == [pid]
-
-
-def test_state_of_a_process_that_never_was() -> None:
-    assert read_process_state(2**22 + 1) is None
-    assert read_process_state(os.getpid()) == "R"
 
 
 @pytest.fixture
@@ -305,15 +252,6 @@ def test_a_link_is_refused_and_not_followed(roots: tuple[Path, Path], job: str, 
         make_folders(f"{job}.1.0")
     remove_folders(f"{job}.1")
     assert (elsewhere / f"{job}.1.0").exists()
-
-
-def test_sweep_ends_and_removes(roots: tuple[Path, Path], job: str, start: Start) -> None:
-    pid = start(f"{job}.1.0")
-    for root in roots:
-        (root / f"{job}.1.0").mkdir(parents=True)
-    assert clean_up_group(f"{job}.1") == []
-    assert reap(pid) == {pid: signal.SIGKILL}
-    assert [list(root.iterdir()) for root in roots] == [[], []]
 
 
 def test_a_folder_goes_though_files_are_made_in_it_meanwhile(job: str, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:

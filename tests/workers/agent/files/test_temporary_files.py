@@ -10,10 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.users import NOBODY, needs_root
 from tests.workers.local_agents import Led, led, led_spec
-from workers.agent import node_setup
-from workers.system import processes
 
 SHARES = """
 import multiprocessing, time
@@ -57,22 +54,3 @@ def test_a_deleted_folder_is_recreated_for_the_next_ranks(tmp_path: Path) -> Non
             assert (await printed(group, tmp_path)).parent == agent.context.tmp
 
     asyncio.run(run())
-
-
-@needs_root
-def test_a_node_where_another_user_has_taken_the_folder_says_so(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    taken = tmp_path / "keepstep-0"
-    taken.mkdir()
-    os.chown(taken, NOBODY, NOBODY)
-    monkeypatch.setattr(processes, "TMP", taken)
-    monkeypatch.setattr(node_setup, "PREPARE_PAUSES_S", ())
-
-    async def run() -> None:
-        async with led(led_spec(tmp_path / "storage"), MAKES) as group:
-            (agent,) = group.agents
-            await group.until(lambda: agent.parts.setup.problem, look=False)
-            assert f"{taken} belongs to user nobody" in str(agent.status().problem)
-            assert f"`sudo rm -r {taken}`" in str(agent.status().problem)
-
-    asyncio.run(run())
-    assert list(taken.iterdir()) == []

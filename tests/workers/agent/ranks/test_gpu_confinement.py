@@ -54,5 +54,5 @@ def test_nor_can_secrets(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Non
 
 
 @pytest.mark.parametrize(("name", "value", "warns"), [(CUDA, "0,1", True), (CUDA, "0", False), (CUDA, "", False), (ROCR, "0", True)])
-def test_the_submitter_learns_of_it(name: str, value: str, warns: bool) -> None:
+def test_a_spec_that_asks_for_other_gpus_gets_a_warning(name: str, value: str, warns: bool) -> None:
     assert (name in job_spec(env={name: value}, resources={"gpus_per_node": 1}).caveat) == warns

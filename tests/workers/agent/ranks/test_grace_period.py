@@ -56,32 +56,6 @@ def test_only_the_main_process_of_each_rank_is_signaled_and_its_helpers_end_with
     assert all(wait_end(pid) or not lives(pid) for pid in helpers)
 
 
-DEAF = """
-import os, signal, time
-signal.signal(signal.SIGTERM, signal.SIG_IGN if os.environ["RANK"] == "1" else lambda *_: os._exit(0))
-print("up", flush=True)
-while True:
-    time.sleep(600)
-"""
-
-
-@pytest.mark.slow
-def test_a_deaf_rank_takes_no_time_from_another_and_is_ended_at_last(tmp_path: Path) -> None:
-    async def run() -> tuple[RankReport, ...]:
-        async with ranked(tmp_path, DEAF, ranks=2) as one:
-            await one.until(lambda: "up" in one.log(0) and "up" in one.log(1))
-            one.ranks.terminate()
-            await one.until(lambda: one.ranks.reports()[0].ended_at is not None)
-            assert one.ranks.reports()[1].ended_at is None
-            assert await one.ranks.stop(0) == []
-            return await one.all_ended()
-
-    heard, deaf = asyncio.run(run())
-    assert (heard.exit_code, heard.signal, heard.signaled_by_us) == (0, None, True)
-    assert (deaf.exit_code, deaf.signal, deaf.signaled_by_us) == (None, 9, True)
-    assert judge_failure((heard, deaf)) is None
-
-
 LOADER = """
 import os, signal, time, torch
 

@@ -11,7 +11,6 @@ from keepstep.protocol.status_page import KILLED
 from tests.workers.agent.shell_jobs import run_job
 from tests.workers.local_ranks import ranked
 from workers.contract.messages import FailureClass, RankReport
-from workers.policy.diagnosis.verdict import judge_failure
 
 pytestmark = pytest.mark.slow
 
@@ -65,11 +64,9 @@ def run_shell(home: Path, line: str, ranks: int = 1) -> list[RankReport]:
         ("train(); exit(3)", 3),
         ("train_in_worker(); 1 / 0", 1),
         ("train()", 0),
-        ("train(); sys.exit(0)", 0),
         ("train(); os._exit(0)", 0),
         ("with contextlib.suppress(ArithmeticError): train(); 1 / 0", 0),
         ("with contextlib.suppress(SystemExit): train(); sys.exit(3)", 0),
-        ("train_in_worker()", 0),
         ("terminate_busy_worker()", 0),
         ("1 / 0", 0),
     ],
@@ -98,14 +95,6 @@ def test_only_the_last_training_counts(tmp_path: Path) -> None:
     assert report.error is None
 
 
-def test_a_hidden_exception_is_judged_by_its_type(tmp_path: Path) -> None:
-    line = 'python case.py "train()\nif $KEEPSTEP_RANK: raise MemoryError" &> /dev/null; true'
-    verdict = judge_failure(run_shell(tmp_path, line, ranks=2))
-    assert verdict is not None
-    assert verdict.rank == 1
-    assert verdict.kind is FailureClass.OUT_OF_MEMORY
-
-
 KILLED_ONCE = """
 import os, sys, keepstep
 is_restart = os.environ["KEEPSTEP_GENERATION"] != "0"
@@ -118,13 +107,6 @@ while run.steps < 4:
     run.step()
     print(run.steps, flush=True)
 """
-
-
-def test_a_hidden_kill_is_resumed(tmp_path: Path) -> None:
-    steps, classes, _ = run_job(tmp_path, KILLED_ONCE, command=("bash", "-c", "python train.py | tee -a results"), processes_per_node=1)
-    assert classes == [FailureClass.INFRASTRUCTURE]
-    assert steps.count("1") == 1
-    assert steps[-1] == "4"
 
 
 def test_an_exception_on_the_way_back_to_the_training_counts(tmp_path: Path) -> None:

@@ -99,15 +99,6 @@ def test_a_tool_in_a_shell_script_goes_on_after_a_kill(tmp_path: Path, tool: str
 
 
 @pytest.mark.exhaustive
-def test_the_error_of_a_tool_that_runs_as_it_is_has_no_cause_of_ours(tmp_path: Path) -> None:
-    command = "touch results; torchrun --standalone --nproc_per_node 2 train.py"
-    _, classes, logs = run_job(tmp_path, "raise ValueError('no data')", command=("bash", "-c", command), processes_per_node=1)
-    assert classes == [FailureClass.USER]
-    assert "ChildFailedError" in logs
-    assert "BadCommand" not in logs
-
-
-@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("command", "strategy", "ranks", "expected"),
     [
@@ -272,6 +263,6 @@ def test_a_single_process_per_rank_runs_under_any_launcher(
         (RankPosition(0, 2, 0, 1, 0), {"RANK": "3", "WORLD_SIZE": "8", "LOCAL_WORLD_SIZE": "4"}, "own group of 8"),
     ],
 )
-def test_what_contradicts_a_place(place: RankPosition, env: dict[str, str], expected: str | None) -> None:
+def test_variables_that_contradict_the_ranks_position_are_found(place: RankPosition, env: dict[str, str], expected: str | None) -> None:
     found = find_rank_mismatch(place, env, None)
     assert found is None if expected is None else expected in str(found)

@@ -37,7 +37,7 @@ async def kill_store(one: Ranked, pid: int) -> None:
     await one.until(lambda: 1 not in one.launcher.stores)
 
 
-def test_it_listens_on_the_address_of_its_node_only(tmp_path: Path) -> None:
+def test_the_store_listens_only_on_the_address_of_its_node(tmp_path: Path) -> None:
     async def run() -> None:
         async with ranked(tmp_path, "import time; time.sleep(600)") as one:
             port = await one.launcher.stores.open(1, "127.0.0.2")
@@ -82,7 +82,7 @@ def steps(one: Ranked) -> int:
     return one.ranks.reports()[0].step or 0
 
 
-def test_ranks_that_have_met_go_on_without_it(tmp_path: Path) -> None:
+def test_ranks_that_have_met_go_on_without_the_store(tmp_path: Path) -> None:
     async def run() -> None:
         async with ranked(tmp_path, STEPS) as one:
             await one.ranks.stop(0)

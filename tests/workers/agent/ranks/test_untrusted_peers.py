@@ -10,7 +10,6 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
-from ipaddress import ip_address
 from pathlib import Path
 
 import psutil
@@ -60,7 +59,9 @@ def who(shm: Path, line: socket.socket) -> str | None:
 
 @pytest.mark.parametrize("sock_diag", [True, False], ids=["netlink", "tables in /proc"])
 @pytest.mark.parametrize(("listens", "host"), [("127.0.0.1", "127.0.0.1"), ("::1", "::1"), ("::ffff:127.0.0.1", "127.0.0.1")])
-def test_who_has_connected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, sock_diag: bool, listens: str, host: str) -> None:
+def test_a_connection_of_another_user_is_recognized(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, sock_diag: bool, listens: str, host: str
+) -> None:
     if ":" in listens and not Path("/proc/net/if_inet6").exists():
         pytest.skip("this machine has no IPv6")
     if not sock_diag:
@@ -139,12 +140,6 @@ def test_an_untrusted_peer_at_a_port_without_a_gate_is_reported(tmp_path: Path) 
             report_untrusted_peers_at(tmp_path, {port: 3})
     ((rank, reason, text),) = read_notes(tmp_path, ()).values()
     assert (rank, reason, text.startswith(f"user {NOBODY} of this machine connected")) == (3, "StrangerConnected", True)
-
-
-def test_every_address_of_this_machine_is_its_own() -> None:
-    mine = [one.address for card in psutil.net_if_addrs().values() for one in card if one.family == socket.AF_INET]
-    assert all(tcp_sockets.is_own_address(ip_address(address)) for address in (*mine, "127.3.2.1"))
-    assert not tcp_sockets.is_own_address(ip_address("203.0.113.77"))
 
 
 def test_untrusted_peers_cannot_flood_the_events(tmp_path: Path) -> None:

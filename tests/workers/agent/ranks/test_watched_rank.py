@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import os
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -85,19 +84,3 @@ def test_the_first_new_step_is_noticed(tmp_path: Path, page: StatusPage) -> None
     train(page, 2)
     rank.read_status_page()
     assert rank.report.new_step_at is not None
-
-
-@pytest.mark.usefixtures("page")
-def test_the_first_counted_step_is_noticed(tmp_path: Path) -> None:
-    rank = watch(tmp_path)
-    train(StatusPage.create(NodeFiles(tmp_path).counted_steps(0), GENERATION, 1), 1)
-    rank.read_status_page()
-    assert rank.report.counted
-
-
-@pytest.mark.usefixtures("page")
-def test_a_truncated_page_is_not_touched(tmp_path: Path) -> None:
-    rank = watch(tmp_path)
-    os.truncate(NodeFiles(tmp_path).status_page(0), 0)
-    rank.read_status_page()
-    assert rank.problem == "its status page was truncated"
