@@ -139,7 +139,7 @@ PROMISES = {
         "keepstep/integrations/test_foreign_state.py::test_a_pickle_in_an_imported_checkpoint_stays_bytes",
         "keepstep/integrations/test_foreign_state.py::test_an_imported_array_cannot_declare_its_bytes_to_be_objects",
         "workers/coordinator/test_checkpoint_listing.py::test_another_project_cannot_offer_a_later_step_than_the_chosen_one",
-        "workers/launchers/test_rank_environment.py::test_the_state_of_another_project_counts_as_imported",
+        "workers/agent/ranks/test_rank_environment.py::test_the_state_of_another_project_counts_as_imported",
     ],
     "The cluster, from a script that keeps crashing": [
         "orchestrator/nodes/test_suspects.py::test_suspicion_cordons_at_most_a_quarter_of_the_nodes",

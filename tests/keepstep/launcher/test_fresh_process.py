@@ -16,7 +16,7 @@ import pytest
 
 from tests.keepstep.launcher.launcher_process import Launched
 
-PORTRAIT = Path(__file__).parents[2] / "workers/scripts/portrait.py"
+PORTRAIT = Path(__file__).with_name("portrait.py")
 GUIDE = Path(__file__).parents[3] / "docs" / "reference/ranks.md"
 # What differs on purpose, in the words of the guide; those of a fork do not differ after a cold start.
 ALWAYS = {"signal when the parent ends", "command line in ps", "OOM score"}

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from pathlib import Path
 
 import psutil
@@ -18,40 +17,37 @@ from workers.policy.model.actions import TerminateRanks
 
 
 @pytest.mark.slow
-def test_a_node_with_a_stuck_rank_offers_its_snapshots_and_launches_only_once_it_has_ended(tmp_path: Path, freezer: Freezer) -> None:
-    async def run() -> None:
-        async with led(led_spec(tmp_path)) as group:
-            (agent,) = group.agents
-            await group.launch()
-            await group.until(lambda: group.steps() >= 5, look=False)
-            pid = agent.ranks.pids()[0]
-            freezer.freeze(pid)
+async def test_a_node_with_a_stuck_rank_offers_its_snapshots_and_launches_only_once_it_has_ended(tmp_path: Path, freezer: Freezer) -> None:
+    async with led(led_spec(tmp_path)) as group:
+        (agent,) = group.agents
+        await group.launch()
+        await group.until(lambda: group.steps() >= 5, look=False)
+        pid = agent.ranks.pids()[0]
+        freezer.freeze(pid)
 
-            await group.stop()
-            stuck = agent.status()
-            assert stuck.stuck_pids == (pid,)
-            assert stuck.stopped
-            assert stuck.stuck_s > 0
-            step = max(snapshot.step for snapshot in stuck.own_snapshots)
-            assert step >= 5
+        await group.stop()
+        stuck = agent.status()
+        assert stuck.stuck_pids == (pid,)
+        assert stuck.stopped
+        assert stuck.stuck_s > 0
+        step = max(snapshot.step for snapshot in stuck.own_snapshots)
+        assert step >= 5
 
-            restore = RestoreOrder(Source.MEMORY, step)
-            await agent.apply(1, LaunchRanks(LaunchOrder(1, restore, step + 1, "127.0.0.1", 1, False)))
-            assert agent.status().generation == 0
+        restore = RestoreOrder(Source.MEMORY, step)
+        await agent.apply(1, LaunchRanks(LaunchOrder(1, restore, step + 1, "127.0.0.1", 1, False)))
+        assert agent.status().generation == 0
 
-            await group.stop()
-            assert agent.status().stuck_pids == (pid,)
-            assert agent.status().stuck_s > 1.5 * stuck.stuck_s, "it counts from the first kill"
+        await group.stop()
+        assert agent.status().stuck_pids == (pid,)
+        assert agent.status().stuck_s > 1.5 * stuck.stuck_s, "it counts from the first kill"
 
-            freezer.thaw()
-            await group.stop()
-            assert (agent.status().stuck_pids, agent.status().stuck_s) == ((), 0.0)
-            await group.launch(restore)
-            await group.until(lambda: group.steps() > step, look=False)
-            (report,) = agent.ranks.reports()
-            assert (report.generation, report.restored) == (1, step)
-
-    asyncio.run(run())
+        freezer.thaw()
+        await group.stop()
+        assert (agent.status().stuck_pids, agent.status().stuck_s) == ((), 0.0)
+        await group.launch(restore)
+        await group.until(lambda: group.steps() > step, look=False)
+        (report,) = agent.ranks.reports()
+        assert (report.generation, report.restored) == (1, step)
 
 
 IN_OWN_SESSION = """
@@ -62,34 +58,28 @@ time.sleep(600)
 
 
 @pytest.mark.slow
-def test_the_child_of_a_stuck_rank_ends_before_its_node_counts_as_stopped(tmp_path: Path, freezer: Freezer) -> None:
-    async def run() -> None:
-        async with led(led_spec(tmp_path), IN_OWN_SESSION) as group:
-            (agent,) = group.agents
-            await group.launch()
-            await group.until(lambda: agent.ranks.pids() and list_descendants(agent.ranks.pids()[0]), look=False)
-            rank = psutil.Process(agent.ranks.pids()[0])
-            (child,) = rank.children()
-            await group.until(lambda: child.name() == "sleep", look=False)
-            freezer.freeze(rank.pid)
-            await group.stop()
-            try:
-                await group.until(lambda: child.status() == psutil.STATUS_ZOMBIE, within=5, look=False)
-            finally:
-                freezer.thaw()
-
-    asyncio.run(run())
+async def test_the_child_of_a_stuck_rank_ends_before_its_node_counts_as_stopped(tmp_path: Path, freezer: Freezer) -> None:
+    async with led(led_spec(tmp_path), IN_OWN_SESSION) as group:
+        (agent,) = group.agents
+        await group.launch()
+        await group.until(lambda: agent.ranks.pids() and list_descendants(agent.ranks.pids()[0]), look=False)
+        rank = psutil.Process(agent.ranks.pids()[0])
+        (child,) = rank.children()
+        await group.until(lambda: child.name() == "sleep", look=False)
+        freezer.freeze(rank.pid)
+        await group.stop()
+        try:
+            await group.until(lambda: child.status() == psutil.STATUS_ZOMBIE, within=5, look=False)
+        finally:
+            freezer.thaw()
 
 
 @pytest.mark.slow
-def test_a_late_order_to_terminate_spares_the_next_generation(tmp_path: Path) -> None:
-    async def run() -> None:
-        async with led(led_spec(tmp_path)) as group:
-            await group.launch()
-            await group.launch()
-            await group.until(lambda: group.steps() >= 1, look=False)
-            await group.call(TerminateRanks(0))
-            step = group.steps()
-            await group.until(lambda: group.steps() > step + 20, look=False)
-
-    asyncio.run(run())
+async def test_a_late_order_to_terminate_spares_the_next_generation(tmp_path: Path) -> None:
+    async with led(led_spec(tmp_path)) as group:
+        await group.launch()
+        await group.launch()
+        await group.until(lambda: group.steps() >= 1, look=False)
+        await group.call(TerminateRanks(0))
+        step = group.steps()
+        await group.until(lambda: group.steps() > step + 20, look=False)

@@ -38,21 +38,18 @@ def parts(storage: Path) -> list[str]:
     return [str(p) for p in storage.rglob("*.part")]
 
 
-def test_a_pinned_checkpoint_outlives_retention(tmp_path: Path) -> None:
-    async def run() -> None:
-        async with led(led_spec(tmp_path, every_steps=10, keep_last=2)) as group:
-            await group.launch()
-            await group.until(lambda: group.group.inventory.checkpoints)
-            first = group.group.inventory.checkpoints[0]
-            assert pin_checkpoint(first.url)
-            await group.until(lambda: len(group.group.inventory.checkpoints) >= 6 and group.group.inventory.pruned)
-            assert first.url in [c.url for c in list_checkpoints(str(tmp_path))]
-            assert first.url not in group.group.inventory.pruned
-
-    asyncio.run(run())
+async def test_a_pinned_checkpoint_outlives_retention(tmp_path: Path) -> None:
+    async with led(led_spec(tmp_path, every_steps=10, keep_last=2)) as group:
+        await group.launch()
+        await group.until(lambda: group.group.inventory.checkpoints)
+        first = group.group.inventory.checkpoints[0]
+        assert pin_checkpoint(first.url)
+        await group.until(lambda: len(group.group.inventory.checkpoints) >= 6 and group.group.inventory.pruned)
+        assert first.url in [c.url for c in list_checkpoints(str(tmp_path))]
+        assert first.url not in group.group.inventory.pruned
 
 
-def test_retention_skips_a_checkpoint_that_it_cannot_remove_and_tries_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_retention_skips_a_checkpoint_that_it_cannot_remove_and_tries_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     free = threading.Event()
     remove = os.rmdir
 
@@ -62,37 +59,29 @@ def test_retention_skips_a_checkpoint_that_it_cannot_remove_and_tries_again(tmp_
             remove(path, *rest, **options)  # type: ignore[arg-type]
 
     monkeypatch.setattr(os, "rmdir", held)
-
-    async def run() -> None:
-        async with led(led_spec(tmp_path, every_steps=10, keep_last=2)) as group:
-            await group.launch()
-            await group.until(lambda: len(group.group.inventory.pruned) >= 2)
-            (message,) = group.heard("CheckpointFailed")
-            assert folder_name(10, 1, 0) in message
-            first = tmp_path / FOLDER / folder_name(10, 1, 0)
-            assert first.exists()
-            free.set()
-            await group.until(lambda: not first.exists())
-
-    asyncio.run(run())
+    async with led(led_spec(tmp_path, every_steps=10, keep_last=2)) as group:
+        await group.launch()
+        await group.until(lambda: len(group.group.inventory.pruned) >= 2)
+        (message,) = group.heard("CheckpointFailed")
+        assert folder_name(10, 1, 0) in message
+        first = tmp_path / FOLDER / folder_name(10, 1, 0)
+        assert first.exists()
+        free.set()
+        await group.until(lambda: not first.exists())
 
 
-def test_a_checkpoint_that_is_being_restored_outlives_retention(tmp_path: Path) -> None:
+async def test_a_checkpoint_that_is_being_restored_outlives_retention(tmp_path: Path) -> None:
     """A write that was begun before a failure may end while ranks restore."""
-
-    async def run() -> None:
-        async with led(led_spec(tmp_path, every_steps=10, keep_last=2)) as group:
-            await group.launch()
-            await group.until(lambda: group.group.inventory.checkpoints)
-            first = group.group.inventory.checkpoints[0]
-            restoring = RestoreOrder(Source.STORAGE, first.step, first.url)
-            group.group = change_group(group.group, restore=restoring, has_progressed=False)
-            await group.until(lambda: len(group.group.inventory.checkpoints) >= 5 and group.group.inventory.pruned)
-            assert first.url in [c.url for c in list_checkpoints(str(tmp_path))]
-            group.group = group.group.with_generation(has_progressed=True)
-            await group.until(lambda: first.url in group.group.inventory.pruned)
-
-    asyncio.run(run())
+    async with led(led_spec(tmp_path, every_steps=10, keep_last=2)) as group:
+        await group.launch()
+        await group.until(lambda: group.group.inventory.checkpoints)
+        first = group.group.inventory.checkpoints[0]
+        restoring = RestoreOrder(Source.STORAGE, first.step, first.url)
+        group.group = change_group(group.group, restore=restoring, has_progressed=False)
+        await group.until(lambda: len(group.group.inventory.checkpoints) >= 5 and group.group.inventory.pruned)
+        assert first.url in [c.url for c in list_checkpoints(str(tmp_path))]
+        group.group = group.group.with_generation(has_progressed=True)
+        await group.until(lambda: first.url in group.group.inventory.pruned)
 
 
 @pytest.fixture
@@ -133,37 +122,31 @@ async def let_go(group: Led, *pipes: int) -> None:
 
 
 @pytest.mark.usefixtures("impatient")
-def test_a_write_that_hangs_does_not_hold_up_the_next_checkpoint(tmp_path: Path) -> None:
-    async def run() -> None:
-        pipe = hang(tmp_path, 20)
-        async with led(led_spec(tmp_path, every_steps=20)) as group:
-            await group.launch()
-            await group.until(lambda: group.heard("CheckpointFailed", "accepted no data"))
-            (message,) = group.heard("CheckpointFailed", "accepted no data")
-            assert message.startswith(f"step 20: {tmp_path} accepted no data for ")
-            assert len(group.agents[0].snapshots.shares.hanging_writes) == 1
-            await group.until(lambda: len(group.group.inventory.checkpoints) >= 2)
-            assert 20 not in [c.step for c in group.group.inventory.checkpoints]
-            await let_go(group, pipe)
-            assert [c.step for c in list_checkpoints(str(tmp_path)) if c.step == 20 and c.problem is None] == []
-
-    asyncio.run(run())
+async def test_a_write_that_hangs_does_not_hold_up_the_next_checkpoint(tmp_path: Path) -> None:
+    pipe = hang(tmp_path, 20)
+    async with led(led_spec(tmp_path, every_steps=20)) as group:
+        await group.launch()
+        await group.until(lambda: group.heard("CheckpointFailed", "accepted no data"))
+        (message,) = group.heard("CheckpointFailed", "accepted no data")
+        assert message.startswith(f"step 20: {tmp_path} accepted no data for ")
+        assert len(group.agents[0].snapshots.shares.hanging_writes) == 1
+        await group.until(lambda: len(group.group.inventory.checkpoints) >= 2)
+        assert 20 not in [c.step for c in group.group.inventory.checkpoints]
+        await let_go(group, pipe)
+        assert [c.step for c in list_checkpoints(str(tmp_path)) if c.step == 20 and c.problem is None] == []
 
 
 @pytest.mark.usefixtures("impatient")
-def test_no_more_than_two_writes_are_left_hanging(tmp_path: Path) -> None:
-    async def run() -> None:
-        pipes = [hang(tmp_path, step) for step in range(200, 5000, 200)]  # a step is left out if the write before it still runs
-        async with led(led_spec(tmp_path, every_steps=200)) as group:
-            await group.launch()
-            await group.until(lambda: group.heard("CheckpointFailed", "earlier writes"))
-            assert len(group.heard("CheckpointFailed", "accepted no data")) == 2
-            assert group.heard("CheckpointFailed", "earlier writes")[0].endswith(
-                f"0: 2 earlier writes still wait for {tmp_path}; KeepStep retries when it responds"
-            )
-            await let_go(group, *pipes)
-
-    asyncio.run(run())
+async def test_no_more_than_two_writes_are_left_hanging(tmp_path: Path) -> None:
+    pipes = [hang(tmp_path, step) for step in range(200, 5000, 200)]  # a step is left out if the write before it still runs
+    async with led(led_spec(tmp_path, every_steps=200)) as group:
+        await group.launch()
+        await group.until(lambda: group.heard("CheckpointFailed", "earlier writes"))
+        assert len(group.heard("CheckpointFailed", "accepted no data")) == 2
+        assert group.heard("CheckpointFailed", "earlier writes")[0].endswith(
+            f"0: 2 earlier writes still wait for {tmp_path}; KeepStep retries when it responds"
+        )
+        await let_go(group, *pipes)
 
 
 def ends_at(step: int) -> str:
@@ -177,66 +160,54 @@ async def ended(group: Led) -> None:
 
 
 @pytest.mark.usefixtures("impatient")
-def test_the_final_save_of_a_cancelled_job_times_out_with_a_reason(tmp_path: Path) -> None:
-    async def run() -> None:
-        async with led(led_spec(tmp_path), ends_at(30)) as group:
-            await group.launch()
-            await ended(group)
-            pipe = hang(tmp_path, 30)
-            group.group = replace(group.group, end_request=EndRequest(time.time(), 0.0, save=True))
-            problem = await group.save_last()
-            assert problem is not None
-            assert "accepted no data" in problem
-            await let_go(group, pipe)
-
-    asyncio.run(run())
+async def test_the_final_save_of_a_cancelled_job_times_out_with_a_reason(tmp_path: Path) -> None:
+    async with led(led_spec(tmp_path), ends_at(30)) as group:
+        await group.launch()
+        await ended(group)
+        pipe = hang(tmp_path, 30)
+        group.group = replace(group.group, end_request=EndRequest(time.time(), 0.0, save=True))
+        problem = await group.save_last()
+        assert problem is not None
+        assert "accepted no data" in problem
+        await let_go(group, pipe)
 
 
-def test_a_bit_that_flips_in_the_last_snapshot_costs_one_step(tmp_path: Path) -> None:
-    async def run() -> None:
-        async with led(led_spec(tmp_path), ends_at(30)) as group:
-            await group.launch()
-            await ended(group)
-            flip_in_slot(group.agents[0].context.shm, 0, 30, SectionKind.OWN, 200_000)
-            assert await group.save_last() == "a snapshot of step 30 was damaged, so the newest checkpoint has step 29"
-            assert group.heard("CheckpointFailed", "the snapshot of rank 0 at step 30 does not match its checksum")
-            assert [(ref.step, verify_checkpoint(ref.url)) for ref in list_checkpoints(str(tmp_path))] == [(29, None)]
-
-    asyncio.run(run())
+async def test_a_bit_that_flips_in_the_last_snapshot_costs_one_step(tmp_path: Path) -> None:
+    async with led(led_spec(tmp_path), ends_at(30)) as group:
+        await group.launch()
+        await ended(group)
+        flip_in_slot(group.agents[0].context.shm, 0, 30, SectionKind.OWN, 200_000)
+        assert await group.save_last() == "a snapshot of step 30 was damaged, so the newest checkpoint has step 29"
+        assert group.heard("CheckpointFailed", "the snapshot of rank 0 at step 30 does not match its checksum")
+        assert [(ref.step, verify_checkpoint(ref.url)) for ref in list_checkpoints(str(tmp_path))] == [(29, None)]
 
 
-def test_a_replaced_attempt_commits_nothing(tmp_path: Path) -> None:
-    async def run() -> None:
-        async with led(led_spec(tmp_path, every_steps=20)) as group:
-            await group.launch()
-            await group.until(lambda: group.group.inventory.checkpoints)
-            claim_ownership(str(tmp_path), FolderOwner(group.spec.job_id, 2, 1))
-            before = len(group.group.inventory.checkpoints)
-            await group.until(lambda: group.heard("CheckpointFailed"))
-            assert "attempt 1, generation 0 was replaced by attempt 2, generation 1" in group.heard("CheckpointFailed")[0]
-            assert len([c for c in list_checkpoints(str(tmp_path)) if c.problem is None]) <= before
-
-    asyncio.run(run())
+async def test_a_replaced_attempt_commits_nothing(tmp_path: Path) -> None:
+    async with led(led_spec(tmp_path, every_steps=20)) as group:
+        await group.launch()
+        await group.until(lambda: group.group.inventory.checkpoints)
+        claim_ownership(str(tmp_path), FolderOwner(group.spec.job_id, 2, 1))
+        before = len(group.group.inventory.checkpoints)
+        await group.until(lambda: group.heard("CheckpointFailed"))
+        assert "attempt 1, generation 0 was replaced by attempt 2, generation 1" in group.heard("CheckpointFailed")[0]
+        assert len([c for c in list_checkpoints(str(tmp_path)) if c.problem is None]) <= before
 
 
-def test_the_drill_damages_for_real_and_is_found(tmp_path: Path) -> None:
-    async def run() -> None:
-        async with led(led_spec(tmp_path, every_steps=20)) as group:
-            await group.launch()
-            with pytest.raises(ValueError, match="no intact checkpoint to damage"):
-                await group.tasks.corrupt_newest(())
-            await group.until(lambda: len(group.group.inventory.checkpoints) >= 3 and not group.tasks.running)
-            assert "was changed" in await group.tasks.corrupt_newest(group.group.inventory.damaged_urls)
-            await group.until(lambda: group.group.inventory.damaged_urls)
-            (found,) = group.heard("StateUnusable")
-            assert "does not match its checksum" in found
-            assert "is damaged, caused by a drill: " in found
-            for _ in range(2):
-                await group.tasks.corrupt_newest(group.group.inventory.damaged_urls)
-            await group.until(lambda: len(group.group.inventory.damaged_urls) == 3)
-            assert None not in [verify_checkpoint(url) for url in group.group.inventory.damaged_urls]
-
-    asyncio.run(run())
+async def test_the_drill_damages_for_real_and_is_found(tmp_path: Path) -> None:
+    async with led(led_spec(tmp_path, every_steps=20)) as group:
+        await group.launch()
+        with pytest.raises(ValueError, match="no intact checkpoint to damage"):
+            await group.tasks.corrupt_newest(())
+        await group.until(lambda: len(group.group.inventory.checkpoints) >= 3 and not group.tasks.running)
+        assert "was changed" in await group.tasks.corrupt_newest(group.group.inventory.damaged_urls)
+        await group.until(lambda: group.group.inventory.damaged_urls)
+        (found,) = group.heard("StateUnusable")
+        assert "does not match its checksum" in found
+        assert "is damaged, caused by a drill: " in found
+        for _ in range(2):
+            await group.tasks.corrupt_newest(group.group.inventory.damaged_urls)
+        await group.until(lambda: len(group.group.inventory.damaged_urls) == 3)
+        assert None not in [verify_checkpoint(url) for url in group.group.inventory.damaged_urls]
 
 
 @pytest.fixture
@@ -306,20 +277,17 @@ def test_generation_numbers_continue_from_storage(tmp_path: Path) -> None:
 
 
 @pytest.mark.usefixtures("impatient")
-def test_a_share_that_another_coordinator_asked_for_is_waited_for_and_written_once(tmp_path: Path) -> None:
-    async def run() -> None:
-        async with led(led_spec(tmp_path), ends_at(30)) as group:
-            await group.launch()
-            await ended(group)
-            shares, pipe = group.agents[0].snapshots.shares, hang(tmp_path, 30)
-            first, second = (asyncio.create_task(shares.write(WriteShare(30, 0))) for _ in range(2))
-            await group.until(lambda: shares.progress is not None, look=False)
-            assert not any((await asyncio.wait({first, second}, timeout=0.1))[0])
-            shares.abandon(30)
-            for write in (first, second):
-                with pytest.raises(StateError, match="the write was abandoned"):
-                    await write
-            assert len(shares.hanging_writes) == 1
-            await let_go(group, pipe)
-
-    asyncio.run(run())
+async def test_a_share_that_another_coordinator_asked_for_is_waited_for_and_written_once(tmp_path: Path) -> None:
+    async with led(led_spec(tmp_path), ends_at(30)) as group:
+        await group.launch()
+        await ended(group)
+        shares, pipe = group.agents[0].snapshots.shares, hang(tmp_path, 30)
+        first, second = (asyncio.create_task(shares.write(WriteShare(30, 0))) for _ in range(2))
+        await group.until(lambda: shares.progress is not None, look=False)
+        assert not any((await asyncio.wait({first, second}, timeout=0.1))[0])
+        shares.abandon(30)
+        for write in (first, second):
+            with pytest.raises(StateError, match="the write was abandoned"):
+                await write
+        assert len(shares.hanging_writes) == 1
+        await let_go(group, pipe)

@@ -115,14 +115,11 @@ time.sleep(600)
 
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("deadlock", [True, False])
-def test_a_deadlock_of_two_collectives_differs_from_waiting_for_a_sleeping_rank(tmp_path: Path, deadlock: bool) -> None:
-    async def run() -> bool:
-        async with ranked(tmp_path, GLOO.format(deadlock=deadlock), ranks=2) as one:
-            await one.until(lambda: "up" in one.log(0) and "up" in one.log(1))
-            await asyncio.sleep(0.5)
-            stacks = {s.rank: s for s in await asyncio.to_thread(take_stacks, one.ranks.pids())}
-            one.ranks.read_status_pages()
-            assert classify_activity(one.ranks.reports()[0], stacks[0], on_gpus=False) is RankActivity.IN_COLLECTIVE
-            return is_hang_proven(one.context.spec, one.ranks.reports(), stacks)
-
-    assert asyncio.run(run()) is deadlock
+async def test_a_deadlock_of_two_collectives_differs_from_waiting_for_a_sleeping_rank(tmp_path: Path, deadlock: bool) -> None:
+    async with ranked(tmp_path, GLOO.format(deadlock=deadlock), ranks=2) as one:
+        await one.until(lambda: "up" in one.log(0) and "up" in one.log(1))
+        await asyncio.sleep(0.5)
+        stacks = {s.rank: s for s in await asyncio.to_thread(take_stacks, one.ranks.pids())}
+        one.ranks.read_status_pages()
+        assert classify_activity(one.ranks.reports()[0], stacks[0], on_gpus=False) is RankActivity.IN_COLLECTIVE
+        assert is_hang_proven(one.context.spec, one.ranks.reports(), stacks) is deadlock

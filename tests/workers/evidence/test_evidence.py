@@ -64,15 +64,12 @@ def verdict_of(reports: object) -> FailureVerdict:
 
 
 @pytest.mark.slow
-def test_an_oom_kill_is_distinguished_from_other_kills(tmp_path: Path, small_cgroup: Path) -> None:
-    async def run() -> FailureVerdict:
-        async with ranked(tmp_path, EATS) as one:
-            (small_cgroup / "cgroup.procs").write_text(str(one.ranks.pids()[0]))
-            await one.until(lambda: one.cgroup(0) == small_cgroup)
-            (one.work / "go").touch()
-            return verdict_of(await one.all_ended())
-
-    verdict = asyncio.run(run())
+async def test_an_oom_kill_is_distinguished_from_other_kills(tmp_path: Path, small_cgroup: Path) -> None:
+    async with ranked(tmp_path, EATS) as one:
+        (small_cgroup / "cgroup.procs").write_text(str(one.ranks.pids()[0]))
+        await one.until(lambda: one.cgroup(0) == small_cgroup)
+        (one.work / "go").touch()
+        verdict = verdict_of(await one.all_ended())
     assert (verdict.kind, verdict.cause, verdict.rank, verdict.signal) == (FailureClass.OUT_OF_MEMORY, "oom_killed", 0, signal.SIGKILL)
     assert "its memory limit is 120 MiB" in verdict.evidence
 
@@ -98,16 +95,13 @@ def test_a_process_that_has_ended_is_still_counted_where_it_lived(small_cgroup: 
         assert watch_memory(process.pid, known) is known
 
 
-def test_a_sigkill_from_elsewhere_in_that_cgroup_is_a_signal(tmp_path: Path, small_cgroup: Path) -> None:
-    async def run() -> FailureVerdict:
-        async with ranked(tmp_path, EATS) as one:
-            pid = one.ranks.pids()[0]
-            (small_cgroup / "cgroup.procs").write_text(str(pid))
-            await one.until(lambda: one.cgroup(0) == small_cgroup)
-            os.kill(pid, signal.SIGKILL)
-            return verdict_of(await one.all_ended())
-
-    verdict = asyncio.run(run())
+async def test_a_sigkill_from_elsewhere_in_that_cgroup_is_a_signal(tmp_path: Path, small_cgroup: Path) -> None:
+    async with ranked(tmp_path, EATS) as one:
+        pid = one.ranks.pids()[0]
+        (small_cgroup / "cgroup.procs").write_text(str(pid))
+        await one.until(lambda: one.cgroup(0) == small_cgroup)
+        os.kill(pid, signal.SIGKILL)
+        verdict = verdict_of(await one.all_ended())
     assert (verdict.kind, verdict.cause) == (FailureClass.INFRASTRUCTURE, "signal")
 
 
@@ -132,38 +126,28 @@ FILLS = {
 
 
 @pytest.mark.parametrize("how", FILLS)
-def test_a_full_disk_has_a_class_of_its_own(tmp_path: Path, small_disk: Path, how: str) -> None:
-    async def run() -> FailureVerdict:
-        async with ranked(tmp_path, f"import os\nos.chdir({str(small_disk)!r})\n{FILLS[how]}\n", env={"TMPDIR": str(small_disk)}) as one:
-            return verdict_of(await one.all_ended())
-
-    verdict = asyncio.run(run())
+async def test_a_full_disk_has_a_class_of_its_own(tmp_path: Path, small_disk: Path, how: str) -> None:
+    async with ranked(tmp_path, f"import os\nos.chdir({str(small_disk)!r})\n{FILLS[how]}\n", env={"TMPDIR": str(small_disk)}) as one:
+        verdict = verdict_of(await one.all_ended())
     assert (verdict.kind, verdict.cause) == (FailureClass.DISK_FULL, "disk_full"), verdict.evidence
     assert str(small_disk) in verdict.evidence
 
 
-def test_a_full_disk_beside_an_error_of_the_program_is_a_coincidence(tmp_path: Path, small_disk: Path) -> None:
+async def test_a_full_disk_beside_an_error_of_the_program_is_a_coincidence(tmp_path: Path, small_disk: Path) -> None:
     (small_disk / "big").write_bytes(b"x" * (4 << 20))
     assert describe_full_disks([str(small_disk)]) == f"{small_disk} has 0 bytes free of {4 << 20}"
-
-    async def run() -> FailureVerdict:
-        async with ranked(tmp_path, "{}['x']\n", env={"TMPDIR": str(small_disk)}) as one:
-            return verdict_of(await one.all_ended())
-
-    assert asyncio.run(run()).kind == FailureClass.USER
+    async with ranked(tmp_path, "{}['x']\n", env={"TMPDIR": str(small_disk)}) as one:
+        assert verdict_of(await one.all_ended()).kind == FailureClass.USER
 
 
 @pytest.mark.slow
-def test_a_removed_working_directory_is_not_the_programs_fault(tmp_path: Path) -> None:
-    async def run() -> FailureVerdict:
-        async with ranked(tmp_path, "import time; time.sleep(60)") as one:
-            await one.ranks.stop(0)
-            (one.work / "case.py").unlink()
-            one.work.rmdir()
-            one.ranks.launch(LaunchOrder(1, RestoreOrder(Source.NONE, 0), 1, "127.0.0.1", 1, False), None)
-            return verdict_of(await one.all_ended())
-
-    verdict = asyncio.run(run())
+async def test_a_removed_working_directory_is_not_the_programs_fault(tmp_path: Path) -> None:
+    async with ranked(tmp_path, "import time; time.sleep(60)") as one:
+        await one.ranks.stop(0)
+        (one.work / "case.py").unlink()
+        one.work.rmdir()
+        one.ranks.launch(LaunchOrder(1, RestoreOrder(Source.NONE, 0), 1, "127.0.0.1", 1, False), None)
+        verdict = verdict_of(await one.all_ended())
     assert (verdict.kind, verdict.cause, verdict.exit_code) == (FailureClass.INFRASTRUCTURE, "cannot_start", 125)
     assert "the script had not started yet" in verdict.evidence
 
@@ -278,15 +262,12 @@ threading.Event().wait()
 
 
 @pytest.mark.exhaustive
-def test_output_and_cpu_time_are_signs_of_life_of_a_script_without_steps(tmp_path: Path) -> None:
-    async def run() -> None:
-        async with ranked(tmp_path, QUIET, silence_s=60.0) as one:
-            # Two seconds of CPU time take two seconds at least, so without them it would have been quiet for longer.
-            await one.until(lambda: cpu_seconds(one.ranks.pids()[0]) > 2.0 and one.ranks.seconds_since_activity()[0] < 2.0)
-            (one.work / "go").touch()
-            await one.until(lambda: one.ranks.seconds_since_activity()[0] > 2.5)
-
-    asyncio.run(run())
+async def test_output_and_cpu_time_are_signs_of_life_of_a_script_without_steps(tmp_path: Path) -> None:
+    async with ranked(tmp_path, QUIET, silence_s=60.0) as one:
+        # Two seconds of CPU time take two seconds at least, so without them it would have been quiet for longer.
+        await one.until(lambda: cpu_seconds(one.ranks.pids()[0]) > 2.0 and one.ranks.seconds_since_activity()[0] < 2.0)
+        (one.work / "go").touch()
+        await one.until(lambda: one.ranks.seconds_since_activity()[0] > 2.5)
 
 
 LOOPS = """
@@ -349,15 +330,12 @@ def test_the_exit_drill_is_a_true_exit(tmp_path: Path) -> None:
         ("kill", 7, {}, "is not running"),
     ],
 )
-def test_a_drill_that_would_not_work_is_refused_and_leaves_no_mark(
+async def test_a_drill_that_would_not_work_is_refused_and_leaves_no_mark(
     tmp_path: Path, fault: str, rank: int, changes: dict[str, object], reason: str
 ) -> None:
-    async def run() -> None:
-        async with ranked(tmp_path, LOOPS, ranks=2, **changes) as one:
-            await one.until(lambda: "up" in one.log(0) and "up" in one.log(1))
-            await one.until(lambda: one.ranks.reports()[1].os_state in ("T", None) or "command" in changes)
-            with pytest.raises(ValueError, match=reason):
-                one.ranks.drill(fault, rank)
-            assert [r.drill for r in one.ranks.reports()] == [None, None]
-
-    asyncio.run(run())
+    async with ranked(tmp_path, LOOPS, ranks=2, **changes) as one:
+        await one.until(lambda: "up" in one.log(0) and "up" in one.log(1))
+        await one.until(lambda: one.ranks.reports()[1].os_state in ("T", None) or "command" in changes)
+        with pytest.raises(ValueError, match=reason):
+            one.ranks.drill(fault, rank)
+        assert [r.drill for r in one.ranks.reports()] == [None, None]

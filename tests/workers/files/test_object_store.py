@@ -167,7 +167,7 @@ def test_a_log_is_followed_across_parts_and_keeps_its_end(s3_url: str, monkeypat
 
 
 @pytest.mark.exhaustive
-def test_two_nodes_with_their_own_disks_restart_and_deliver(tmp_path: Path, s3_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_two_nodes_with_their_own_disks_restart_and_deliver(tmp_path: Path, s3_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("LOGS_S", "FILES_S"):
         monkeypatch.setattr(job_files, name, 0.2)
     with zipfile.ZipFile(bundle := tmp_path / "code.zip", "w") as packed:
@@ -179,30 +179,27 @@ def test_two_nodes_with_their_own_disks_restart_and_deliver(tmp_path: Path, s3_u
     def printed(generation: int) -> list[bytes]:
         return [logs.read_log(parts, None, 1000).data for parts in logs.LogStore(s3_url).ranks(1, generation).values()]
 
-    async def run() -> None:
-        group = Group(given, monkeypatch)
-        group.placed.clear()
-        try:
-            for place in given.nodes:
-                monkeypatch.setattr(working_dir, "USERS_TMP", tmp_path / place.node_id)
-                group.actors[place.index] = Actor(Agent(given, place, "127.0.0.1", False, NO_SECRETS, "tests"))
-                await group.until(lambda: all(actor.agent.parts.launcher.ready for actor in group.actors.values()))
-            group.placed.set()
-            await group.until(lambda: files.list_files_below("saved") and printed(0) == [b"waiting\n"] * 2)
-            assert files.list_files_below("work") == []
-            os.kill(group.actors[0].agent.ranks.pids()[0], signal.SIGKILL)
-            await group.until(lambda: isinstance(group.coordinator.group.state, Ended))
-            assert group.coordinator.group.ending.outcome is Outcome.SUCCEEDED
-            assert any(
-                "may be incomplete" in event.message and "half.pt" in event.message for event in group.coordinator.group.event_log.events
-            )
-            assert printed(1) == [b"done"] * 2
-        finally:
-            monkeypatch.setattr(processes, "USERS_TMP", tmp_path / "n0")
-            group.kill()
-            await group.lose_agents()
-
-    asyncio.run(run())
+    group = Group(given, monkeypatch)
+    group.placed.clear()
+    try:
+        for place in given.nodes:
+            monkeypatch.setattr(working_dir, "USERS_TMP", tmp_path / place.node_id)
+            group.actors[place.index] = Actor(Agent(given, place, "127.0.0.1", False, NO_SECRETS, "tests"))
+            await group.until(lambda: all(actor.agent.parts.launcher.ready for actor in group.actors.values()))
+        group.placed.set()
+        await group.until(lambda: files.list_files_below("saved") and printed(0) == [b"waiting\n"] * 2)
+        assert files.list_files_below("work") == []
+        os.kill(group.actors[0].agent.ranks.pids()[0], signal.SIGKILL)
+        await group.until(lambda: isinstance(group.coordinator.group.state, Ended))
+        assert group.coordinator.group.ending.outcome is Outcome.SUCCEEDED
+        assert any(
+            "may be incomplete" in event.message and "half.pt" in event.message for event in group.coordinator.group.event_log.events
+        )
+        assert printed(1) == [b"done"] * 2
+    finally:
+        monkeypatch.setattr(processes, "USERS_TMP", tmp_path / "n0")
+        group.kill()
+        await group.lose_agents()
     stored = {file.path: b"".join(files.read(file, 0, file.bytes)) for file in files.list_files_below("outputs")}
     assert stored == {"outputs/model/shard-0": b"7", "outputs/model/shard-1": b"7"}
     assert os.listdir(tmp_path / "n0") == []

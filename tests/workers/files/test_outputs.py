@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
 import os
 import zipfile
@@ -99,61 +98,49 @@ def test_a_file_that_changes_or_an_old_attempt_leaves_no_manifest(tmp_path: Path
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("victim", "generation"), [("coordinator", "0"), ("agent", "1")])
-def test_a_kill_while_outputs_are_stored_only_delays_success(
+async def test_a_kill_while_outputs_are_stored_only_delays_success(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, victim: str, generation: str
 ) -> None:
     monkeypatch.setattr(job_files, "STORE_PAUSES_S", (0.05,) * 2000)
     (tmp_path / "outputs").symlink_to("/tmp")  # so that storing cannot end
-
-    async def run() -> None:
-        async with coordinated(led_spec(tmp_path, outputs=OUTPUTS), monkeypatch, WRITES) as running:
-            await running.until(lambda: running.actors and ("store", 0) in running.actors[0].agent.parts.files._tasks)
-            assert "storing the outputs" in (await running.coordinator.report()).message
-            if victim == "agent":
-                dying = running.actors[0]
-                dying.died = True
-                await dying.agent.parts.close()
-            else:
-                running.kill()
-                running.lead()
-            (tmp_path / "outputs").unlink()
-            assert await outcome_of(running) is Outcome.SUCCEEDED
-            assert [file.path for file in read_manifest(LocalFolder(tmp_path / "outputs"), "model")] == ["w"]
-
-    asyncio.run(run())
+    async with coordinated(led_spec(tmp_path, outputs=OUTPUTS), monkeypatch, WRITES) as running:
+        await running.until(lambda: running.actors and ("store", 0) in running.actors[0].agent.parts.files._tasks)
+        assert "storing the outputs" in (await running.coordinator.report()).message
+        if victim == "agent":
+            dying = running.actors[0]
+            dying.died = True
+            await dying.agent.parts.close()
+        else:
+            running.kill()
+            running.lead()
+        (tmp_path / "outputs").unlink()
+        assert await outcome_of(running) is Outcome.SUCCEEDED
+        assert [file.path for file in read_manifest(LocalFolder(tmp_path / "outputs"), "model")] == ["w"]
     assert (tmp_path / "outputs/model/w").read_text() == generation
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("name", "said"), [("w", "already has out/model/w"), (".gitkeep", "is missing, empty")])
-def test_a_file_of_the_code_is_no_result(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str, said: str) -> None:
+async def test_a_file_of_the_code_is_no_result(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str, said: str) -> None:
     with zipfile.ZipFile(bundle := tmp_path / "code.zip", "w") as packed:
         packed.writestr("train.py", "import os; os.listdir('out/model')")
         packed.writestr(f"out/model/{name}", "from last week")
-
-    async def run() -> None:
-        running = Group(led_spec(tmp_path / "job", bundle_url=str(bundle), outputs=OUTPUTS), monkeypatch)
-        try:
-            assert await outcome_of(running) is Outcome.FAILED
-            assert said in running.coordinator.group.ending.message
-        finally:
-            running.kill()
-            await running.lose_agents()
-
-    asyncio.run(run())
+    running = Group(led_spec(tmp_path / "job", bundle_url=str(bundle), outputs=OUTPUTS), monkeypatch)
+    try:
+        assert await outcome_of(running) is Outcome.FAILED
+        assert said in running.coordinator.group.ending.message
+    finally:
+        running.kill()
+        await running.lose_agents()
 
 
 @pytest.mark.slow
-def test_outputs_that_cannot_be_stored_end_the_attempt(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_outputs_that_cannot_be_stored_end_the_attempt(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(job_files, "STORE_PAUSES_S", ())
     (tmp_path / "outputs").touch()
-
-    async def run() -> None:
-        async with coordinated(led_spec(tmp_path, outputs=OUTPUTS, max_infrastructure=0), monkeypatch, WRITES) as running:
-            assert await outcome_of(running) is Outcome.LOST
-            assert "its outputs were not stored" in running.coordinator.group.ending.message
-
-    asyncio.run(run())
+    async with coordinated(led_spec(tmp_path, outputs=OUTPUTS, max_infrastructure=0), monkeypatch, WRITES) as running:
+        assert await outcome_of(running) is Outcome.LOST
+        assert "its outputs were not stored" in running.coordinator.group.ending.message
 
 
 @pytest.mark.parametrize("name", [".venv/pyvenv.cfg", "env/conda-meta/history", "wheels/CACHEDIR.TAG", "a/__pycache__/b.pyc", ".cache/c"])

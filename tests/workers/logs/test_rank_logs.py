@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import os
 import re
@@ -182,22 +181,18 @@ def test_times_count_toward_the_size_and_go_with_their_log(tmp_path: Path) -> No
 
 
 @pytest.mark.slow
-def test_a_launch_makes_room_for_its_logs(tmp_path: Path) -> None:
+async def test_a_launch_makes_room_for_its_logs(tmp_path: Path) -> None:
     logs = [tmp_path / log_name(1, n, 0) for n in range(8)]
     for path in logs:
         path.parent.mkdir(parents=True)
         path.touch()
         os.truncate(path, log_parts.PART_BYTES)
-
-    async def run() -> None:
-        async with led(led_spec(tmp_path), "print('new')") as group:
-            group.generation = 7
-            await group.launch()
-            await group.until(
-                lambda: size_of(logs[1]) == len(REMOVED_NOTE) and size_of(tmp_path / log_name(1, 8, 0)) == len("new\n"), look=False
-            )
-
-    asyncio.run(run())
+    async with led(led_spec(tmp_path), "print('new')") as group:
+        group.generation = 7
+        await group.launch()
+        await group.until(
+            lambda: size_of(logs[1]) == len(REMOVED_NOTE) and size_of(tmp_path / log_name(1, 8, 0)) == len("new\n"), look=False
+        )
     assert [size_of(path) for path in logs] == [len(REMOVED_NOTE)] * 2 + [log_parts.PART_BYTES] * 6
     assert (tmp_path / log_name(1, 8, 0)).read_text() == "new\n"
 

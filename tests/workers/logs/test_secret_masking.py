@@ -122,17 +122,13 @@ def test_an_agent_status_has_its_texts_masked_but_not_its_names() -> None:
     assert SecretMask([]).message(status) is status
 
 
-def test_a_path_or_a_file_that_is_called_like_a_value_is_still_found(tmp_path: Path) -> None:
+async def test_a_path_or_a_file_that_is_called_like_a_value_is_still_found(tmp_path: Path) -> None:
     url, file = f"{tmp_path}/postgres/checkpoints/step-5", "out/postgres.pt"
     given = led_spec(tmp_path / "postgres", files=(file,))
-
-    async def run() -> AgentStatus:
-        async with led(given, "print('to postgres')", Secrets({"DB_USER": "postgres"})) as group:
-            await group.launch()
-            await group.until(lambda: group.agents[0].status().missing_files is not None, look=False)
-            return await group.agents[0].apply(1, StageCheckpoint(url))
-
-    status = asyncio.run(run())
+    async with led(given, "print('to postgres')", Secrets({"DB_USER": "postgres"})) as group:
+        await group.launch()
+        await group.until(lambda: group.agents[0].status().missing_files is not None, look=False)
+        status = await group.agents[0].apply(1, StageCheckpoint(url))
     assert (list(status.staged), status.missing_files, status.ranks[0].tail) == ([url], (file,), "to ***")
 
 
@@ -184,13 +180,10 @@ def test_a_rank_gets_its_secrets_and_leaks_none(tmp_path: Path) -> None:
     assert "hunter2" not in repr(report) + log + left
 
 
-def test_env_values_that_look_like_secrets_are_masked_too(tmp_path: Path) -> None:
-    async def run() -> tuple[str, str]:
-        env = {"HF_TOKEN": "hf_hunter2hunter2hunter2", "PAD_TOKEN": "<padding>", "LARGEST": "", "RANK_": "s", "TOKEN": "short"}
-        async with ranked(tmp_path, SCRIPT.replace('"TOKEN"', '"HF_TOKEN"'), env=env) as one:
-            (report,) = await one.all_ended()
-            return repr(report), one.log(0)
-
-    reported, log = asyncio.run(run())
+async def test_env_values_that_look_like_secrets_are_masked_too(tmp_path: Path) -> None:
+    env = {"HF_TOKEN": "hf_hunter2hunter2hunter2", "PAD_TOKEN": "<padding>", "LARGEST": "", "RANK_": "s", "TOKEN": "short"}
+    async with ranked(tmp_path, SCRIPT.replace('"TOKEN"', '"HF_TOKEN"'), env=env) as one:
+        (report,) = await one.all_ended()
+        reported, log = repr(report), one.log(0)
     assert log.startswith("0 *** s\n")
     assert "hunter2" not in reported + log

@@ -210,15 +210,11 @@ def test_parity_travels_over_the_interface_that_the_node_names(tmp_path: Path, m
     run(tmp_path, [SMALL, SMALL], test)
 
 
-def test_a_node_without_the_named_interface_starts_no_launcher(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_node_without_the_named_interface_starts_no_launcher(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(STATE_INTERFACE, "missing0")
-
-    async def main() -> None:
-        async with led(led_spec(tmp_path)) as group:
-            (agent,) = group.agents
-            await agent.parts.setup.run()
-            assert not agent.parts.launcher.is_alive
-            assert f"{STATE_INTERFACE} names missing0" in str(agent.status().problem)
-            assert agent.status().problem_kind is FailureClass.INFRASTRUCTURE
-
-    asyncio.run(main())
+    async with led(led_spec(tmp_path)) as group:
+        (agent,) = group.agents
+        await agent.parts.setup.run()
+        assert not agent.parts.launcher.is_alive
+        assert f"{STATE_INTERFACE} names missing0" in str(agent.status().problem)
+        assert agent.status().problem_kind is FailureClass.INFRASTRUCTURE

@@ -29,24 +29,21 @@ def test_a_call_that_hangs_keeps_its_place_until_it_returns(answer: threading.Ev
     assert calls.begin(int, "5", wait_s=60).result() == 5
 
 
-def test_calls_that_the_loop_gave_up_are_known_until_they_return(answer: threading.Event, caplog: pytest.LogCaptureFixture) -> None:
+async def test_calls_that_the_loop_gave_up_are_known_until_they_return(answer: threading.Event, caplog: pytest.LogCaptureFixture) -> None:
     def fail() -> None:
         answer.wait()
         raise OSError("too late")
 
-    async def give_up() -> None:
-        calls = BoundedExecutor()
-        with pytest.raises(TimeoutError):
-            await calls.make(fail, limit_s=0.01)
-        assert calls.has_hanging_calls
-        with pytest.raises(TimeoutError):
-            await asyncio.wait_for(calls.wait_for_hanging_calls(), 0.01)
-        assert await calls.make(int, "5", limit_s=60) == 5
-        answer.set()
-        await calls.wait_for_hanging_calls()
-        assert not calls.has_hanging_calls
-
-    asyncio.run(give_up())
+    calls = BoundedExecutor()
+    with pytest.raises(TimeoutError):
+        await calls.make(fail, limit_s=0.01)
+    assert calls.has_hanging_calls
+    with pytest.raises(TimeoutError):
+        await asyncio.wait_for(calls.wait_for_hanging_calls(), 0.01)
+    assert await calls.make(int, "5", limit_s=60) == 5
+    answer.set()
+    await calls.wait_for_hanging_calls()
+    assert not calls.has_hanging_calls
     assert not caplog.records
 
 

@@ -46,39 +46,33 @@ def _scan_often(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.slow
-def test_whole_files_reach_a_new_node_and_those_of_a_killed_compiler_go(tmp_path: Path) -> None:
-    async def run() -> None:
-        first = led_spec(tmp_path)
-        async with led(first, FILLS) as group:
-            cache = group.agents[0].context.tmp / TOP
-            await group.launch()
-            await group.until((tmp_path / "kernels/0.zip").exists, look=False)
-            (tmp_path / "work/go").touch()
-            await group.until((cache / "torn.so").exists, look=False)
-            await asyncio.sleep(0.5)  # several scans
-            await group.launch()
-            assert [file.name for file in cache.iterdir()] == ["whole.so"]
-        async with led(replace(first, attempt=2), FILLS) as group:
-            await group.launch()
-            assert {file.name: file.read_text() for file in (group.agents[0].context.tmp / TOP).iterdir()} == {"whole.so": "code"}
-
-    asyncio.run(run())
+async def test_whole_files_reach_a_new_node_and_those_of_a_killed_compiler_go(tmp_path: Path) -> None:
+    first = led_spec(tmp_path)
+    async with led(first, FILLS) as group:
+        cache = group.agents[0].context.tmp / TOP
+        await group.launch()
+        await group.until((tmp_path / "kernels/0.zip").exists, look=False)
+        (tmp_path / "work/go").touch()
+        await group.until((cache / "torn.so").exists, look=False)
+        await asyncio.sleep(0.5)  # several scans
+        await group.launch()
+        assert [file.name for file in cache.iterdir()] == ["whole.so"]
+    async with led(replace(first, attempt=2), FILLS) as group:
+        await group.launch()
+        assert {file.name: file.read_text() for file in (group.agents[0].context.tmp / TOP).iterdir()} == {"whole.so": "code"}
 
 
-def test_a_damaged_archive_is_reported_and_not_used(tmp_path: Path) -> None:
-    archive = Path(pack(tmp_path / "old", str(tmp_path), {"a.py": "a", "b.py": "b"}), "kernels/0.zip")
+async def test_a_damaged_archive_is_reported_and_not_used(tmp_path: Path) -> None:
+    pack(tmp_path / "old", str(tmp_path), {"a.py": "a", "b.py": "b"})
+    archive = tmp_path / "kernels/0.zip"
     with zipfile.ZipFile(archive) as opened:
         checksum = opened.infolist()[-1].CRC.to_bytes(4, "little")
     archive.write_bytes(archive.read_bytes().replace(checksum, bytes(4)))
-
-    async def run() -> None:
-        async with led(led_spec(tmp_path, attempt=2), FILLS) as group:
-            (agent,) = group.agents
-            await group.launch()
-            assert (agent.status().generation, kernel_cache.scan_kernel_cache(agent.context.tmp)) == (0, {})
-            assert "compiles them again: BadZipFile" in agent.status().notes[0][2]
-
-    asyncio.run(run())
+    async with led(led_spec(tmp_path, attempt=2), FILLS) as group:
+        (agent,) = group.agents
+        await group.launch()
+        assert (agent.status().generation, kernel_cache.scan_kernel_cache(agent.context.tmp)) == (0, {})
+        assert "compiles them again: BadZipFile" in agent.status().notes[0][2]
 
 
 def pack(tmp: Path, storage: str, files: dict[str, str]) -> str:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import os
 import signal
 import stat
@@ -29,28 +28,22 @@ async def printed(group: Led, home: Path) -> Path:
 
 
 @pytest.mark.slow
-def test_what_killed_ranks_and_their_helpers_leave_goes_with_the_group(tmp_path: Path) -> None:
-    async def run() -> None:
-        async with led(led_spec(tmp_path), SHARES) as group:
-            (agent,) = group.agents
-            await group.launch()
-            socket = await printed(group, tmp_path)
-            os.kill(agent.ranks.pids()[0], signal.SIGKILL)
-            await group.until(lambda: not agent.ranks.living, look=False)
-            assert stat.S_ISSOCK(os.stat(socket).st_mode)
-            assert socket.parents[1] == agent.context.tmp
-        assert not agent.context.tmp.exists()
-
-    asyncio.run(run())
+async def test_what_killed_ranks_and_their_helpers_leave_goes_with_the_group(tmp_path: Path) -> None:
+    async with led(led_spec(tmp_path), SHARES) as group:
+        (agent,) = group.agents
+        await group.launch()
+        socket = await printed(group, tmp_path)
+        os.kill(agent.ranks.pids()[0], signal.SIGKILL)
+        await group.until(lambda: not agent.ranks.living, look=False)
+        assert stat.S_ISSOCK(os.stat(socket).st_mode)
+        assert socket.parents[1] == agent.context.tmp
+    assert not agent.context.tmp.exists()
 
 
-def test_a_deleted_folder_is_recreated_for_the_next_ranks(tmp_path: Path) -> None:
-    async def run() -> None:
-        async with led(led_spec(tmp_path), MAKES) as group:
-            (agent,) = group.agents
-            await group.until(lambda: agent.parts.launcher.ready, look=False)
-            agent.context.tmp.rmdir()
-            await group.launch()
-            assert (await printed(group, tmp_path)).parent == agent.context.tmp
-
-    asyncio.run(run())
+async def test_a_deleted_folder_is_recreated_for_the_next_ranks(tmp_path: Path) -> None:
+    async with led(led_spec(tmp_path), MAKES) as group:
+        (agent,) = group.agents
+        await group.until(lambda: agent.parts.launcher.ready, look=False)
+        agent.context.tmp.rmdir()
+        await group.launch()
+        assert (await printed(group, tmp_path)).parent == agent.context.tmp

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from pathlib import Path
 
 import pytest
@@ -38,19 +37,15 @@ def test_env_cannot_widen_a_jobs_gpus(node: dict[str, str], name: str, asked: st
 
 
 @pytest.mark.slow
-def test_nor_can_secrets(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_nor_can_secrets(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(CUDA, "5")
     seen = tmp_path / "seen"
     job = led_spec(tmp_path / "storage", gpus_per_node=1, command=("sh", "-c", f"echo ${CUDA} > {seen}"))
-
-    async def run() -> None:
-        async with led(job, secrets=Secrets({CUDA: "0,1,2,3"})) as one:
-            await one.launch()
-            await one.until(lambda: seen.exists() and seen.read_text(), look=False)
-            assert seen.read_text() == "5\n"
-            assert one.agents[0].parts.preparation.secrets == {CUDA: "5"}  # for builds
-
-    asyncio.run(run())
+    async with led(job, secrets=Secrets({CUDA: "0,1,2,3"})) as one:
+        await one.launch()
+        await one.until(lambda: seen.exists() and seen.read_text(), look=False)
+        assert seen.read_text() == "5\n"
+        assert one.agents[0].parts.preparation.secrets == {CUDA: "5"}  # for builds
 
 
 @pytest.mark.parametrize(("name", "value", "warns"), [(CUDA, "0,1", True), (CUDA, "0", False), (CUDA, "", False), (ROCR, "0", True)])

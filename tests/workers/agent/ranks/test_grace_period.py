@@ -10,10 +10,9 @@ import pytest
 from keepstep.system.process_tree import list_descendants
 from tests.keepstep.launcher.launcher_process import lives, wait_end
 from tests.workers.local_ranks import ranked
-from workers.contract.messages import RankReport
 from workers.evidence.stacks import take_stacks
 from workers.policy.diagnosis.hang_proof import GroupSilence, judge_hang
-from workers.policy.diagnosis.verdict import FailureVerdict, judge_failure
+from workers.policy.diagnosis.verdict import judge_failure
 
 SAVES = r"""
 import os, signal, sys, time
@@ -36,16 +35,14 @@ while True:
 
 
 @pytest.mark.slow
-def test_only_the_main_process_of_each_rank_is_signaled_and_its_helpers_end_with_it(tmp_path: Path) -> None:
-    async def run() -> tuple[tuple[RankReport, ...], list[str], list[int]]:
-        async with ranked(tmp_path, SAVES, ranks=2) as one:
-            await one.until(lambda: all({"up", "helper up"} <= set(one.log(n).splitlines()) for n in (0, 1)))
-            helpers = [pid for rank in one.ranks.pids().values() for pid in list_descendants(rank)]
-            one.ranks.terminate()
-            one.ranks.terminate()  # a repeated call sends no second signal
-            return await one.all_ended(), [one.log(n) for n in (0, 1)], helpers
-
-    reports, logs, helpers = asyncio.run(run())
+async def test_only_the_main_process_of_each_rank_is_signaled_and_its_helpers_end_with_it(tmp_path: Path) -> None:
+    async with ranked(tmp_path, SAVES, ranks=2) as one:
+        await one.until(lambda: all({"up", "helper up"} <= set(one.log(n).splitlines()) for n in (0, 1)))
+        helpers = [pid for rank in one.ranks.pids().values() for pid in list_descendants(rank)]
+        one.ranks.terminate()
+        one.ranks.terminate()  # a repeated call sends no second signal
+        reports = await one.all_ended()
+        logs = [one.log(n) for n in (0, 1)]
     for log in logs:
         assert log.count("main got SIGTERM") == 1
         assert "saved, helper lives" in log
@@ -82,20 +79,16 @@ for batch in torch.utils.data.DataLoader(Samples(), num_workers=2):
         ("os.kill(os.getpid(), signal.SIGSTOP)", "which is stopped (SIGSTOP)"),
     ],
 )
-def test_a_data_loader_process_that_hangs_is_named_and_ends_with_its_rank(tmp_path: Path, does: str, why: str) -> None:
-    async def run() -> tuple[FailureVerdict, list[int]]:
-        async with ranked(tmp_path, LOADER.format(does=does)) as one:
-            await one.until(lambda: "at 50" in one.log(0))
-            children = list_descendants(one.ranks.pids()[0])
-            for _ in range(100):
-                (found,) = await asyncio.to_thread(take_stacks, one.ranks.pids())
-                verdict = judge_hang(one.ranks.reports(), {0: found}, GroupSilence(12.0, 0.0, 10.0, "timeouts.hang_s"))
-                if why in verdict.evidence:
-                    break
-            await one.ranks.stop(0)
-            return verdict, children
-
-    verdict, children = asyncio.run(run())
+async def test_a_data_loader_process_that_hangs_is_named_and_ends_with_its_rank(tmp_path: Path, does: str, why: str) -> None:
+    async with ranked(tmp_path, LOADER.format(does=does)) as one:
+        await one.until(lambda: "at 50" in one.log(0))
+        children = list_descendants(one.ranks.pids()[0])
+        for _ in range(100):
+            (found,) = await asyncio.to_thread(take_stacks, one.ranks.pids())
+            verdict = judge_hang(one.ranks.reports(), {0: found}, GroupSilence(12.0, 0.0, 10.0, "timeouts.hang_s"))
+            if why in verdict.evidence:
+                break
+        await one.ranks.stop(0)
     assert f"it waits for its data loader process {children[0]}" in verdict.evidence
     assert why in verdict.evidence
     assert len(children) == 2

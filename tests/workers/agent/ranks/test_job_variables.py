@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
 import os
 import subprocess
@@ -59,7 +58,7 @@ def test_a_value_from_the_users_shell_is_not_expanded_again(monkeypatch: pytest.
 
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("per_rank", [False, True])
-def test_ranks_and_commands_get_the_expanded_values(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, per_rank: bool) -> None:
+async def test_ranks_and_commands_get_the_expanded_values(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, per_rank: bool) -> None:
     monkeypatch.setenv("RAY_HIDDEN", "of the agent")
     monkeypatch.setenv("LIBRARIES", str(tmp_path))
     for name in ("lib", "lib0", "lib1"):
@@ -68,22 +67,18 @@ def test_ranks_and_commands_get_the_expanded_values(tmp_path: Path, monkeypatch:
     env = {"PATH": "$PWD/bin:$PATH", "PYTHONPATH": "$LIBRARIES/lib:$PYTHONPATH", "HIDDEN": "$RAY_HIDDEN$KEEPSTEP_SHM"}
     if per_rank:
         env |= {"PYTHONPATH": "$LIBRARIES/lib$RANK:$PYTHONPATH", "HEADER": "Bearer $KEY"}
-
-    async def run() -> None:
-        async with led(led_spec(tmp_path, processes_per_node=2, env=env), RECORD + SCRIPT, Secrets({"KEY": "hunter2$PATH"})) as group:
-            await group.launch()
-            await group.until(lambda: group.agents[0].ranks.all_training, look=False)
-            agent = group.agents[0]
-            agent.parts.execs.open(ExecOrder("token", 1, ("sh", "-c", "echo ${PATH%%:*} $HEADER"), None))
-            pieces = [await agent.read_exec("token", 0)]
-            while pieces[-1].exit_code is None:
-                pieces.append(await agent.read_exec("token", len(pieces)))
-            assert b"".join(piece.stdout for piece in pieces).decode() == f"{tmp_path}/work/bin{' Bearer ***' * per_rank}\n"
-            assert "hunter2" not in str(agent.parts.launcher.variables)
-            reasons = [reason for _, reason, text in agent.context.notes if text.startswith("env.")]
-            assert reasons == [EventReason.MISCONFIGURED, *[EventReason.COLD_START] * per_rank]
-
-    asyncio.run(run())
+    async with led(led_spec(tmp_path, processes_per_node=2, env=env), RECORD + SCRIPT, Secrets({"KEY": "hunter2$PATH"})) as group:
+        await group.launch()
+        await group.until(lambda: group.agents[0].ranks.all_training, look=False)
+        agent = group.agents[0]
+        agent.parts.execs.open(ExecOrder("token", 1, ("sh", "-c", "echo ${PATH%%:*} $HEADER"), None))
+        pieces = [await agent.read_exec("token", 0)]
+        while pieces[-1].exit_code is None:
+            pieces.append(await agent.read_exec("token", len(pieces)))
+        assert b"".join(piece.stdout for piece in pieces).decode() == f"{tmp_path}/work/bin{' Bearer ***' * per_rank}\n"
+        assert "hunter2" not in str(agent.parts.launcher.variables)
+        reasons = [reason for _, reason, text in agent.context.notes if text.startswith("env.")]
+        assert reasons == [EventReason.MISCONFIGURED, *[EventReason.COLD_START] * per_rank]
     library, seen = json.loads((tmp_path / "work/seen-1.json").read_text())
     assert (library, seen.get("HEADER")) == (("lib1", "Bearer hunter2$PATH") if per_rank else ("lib", None))
     assert (seen["KEY"], seen["HIDDEN"]) == ("hunter2$PATH", "")

@@ -237,16 +237,13 @@ if __name__ == "__main__":
     ],
     ids=["helpers", "who may claim", "shell"],
 )
-def test_a_single_process_per_rank_runs_under_any_launcher(
+async def test_a_single_process_per_rank_runs_under_any_launcher(
     tmp_path: Path, script: str, command: tuple[str, ...] | None, printed: str
 ) -> None:
-    async def case() -> None:
-        async with ranked(tmp_path, script, **({"command": command} if command else {})) as one:
-            (report,) = await one.all_ended()
-            assert report.exit_code == 0, one.log(0)
-            assert printed in one.log(0)
-
-    asyncio.run(case())
+    async with ranked(tmp_path, script, **({"command": command} if command else {})) as one:
+        (report,) = await one.all_ended()
+        assert report.exit_code == 0, one.log(0)
+        assert printed in one.log(0)
 
 
 @pytest.mark.parametrize(

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from pathlib import Path
 
 import pytest
@@ -74,18 +73,14 @@ main(globals()[name])
 
 
 @pytest.mark.exhaustive
-def test_only_the_thread_that_trains_shows_progress(tmp_path: Path) -> None:
+async def test_only_the_thread_that_trains_shows_progress(tmp_path: Path) -> None:
     names = PROGRESS + NO_PROGRESS
+    async with ranked(tmp_path, SCRIPT, len(names)) as one:
 
-    async def run() -> set[str]:
-        async with ranked(tmp_path, SCRIPT, len(names)) as one:
+        def progressing() -> set[str]:
+            silent, idle = one.ranks.seconds_since_report(), one.ranks.seconds_since_progress()
+            return {name for rank, name in enumerate(names) if silent[rank] - idle[rank] > 1.0}
 
-            def progressing() -> set[str]:
-                silent, idle = one.ranks.seconds_since_report(), one.ranks.seconds_since_progress()
-                return {name for rank, name in enumerate(names) if silent[rank] - idle[rank] > 1.0}
-
-            await one.until(lambda: all(report.step for report in one.ranks.reports()))
-            await one.until(lambda: progressing() >= set(PROGRESS) and min(one.ranks.seconds_since_report().values()) > 1.5)
-            return progressing()
-
-    assert asyncio.run(run()) == set(PROGRESS)
+        await one.until(lambda: all(report.step for report in one.ranks.reports()))
+        await one.until(lambda: progressing() >= set(PROGRESS) and min(one.ranks.seconds_since_report().values()) > 1.5)
+        assert progressing() == set(PROGRESS)

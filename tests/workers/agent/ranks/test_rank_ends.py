@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from pathlib import Path
 
 import pytest
@@ -37,22 +36,15 @@ for _ in range(3):
         ("import os; sys.exit(5) if os.fork() == 0 else os.wait()", 0, {2, 3}),
     ],
 )
-def test_only_a_good_end_keeps_the_last_step(tmp_path: Path, end: str, code: int, steps: set[int]) -> None:
-    async def run() -> int | None:
-        async with ranked(tmp_path, ENDS.format(end=end), snapshot_every_steps=2) as one:
-            (report,) = await one.all_ended()
-            assert {holding.step for holding in list_snapshots(one.shm, [0], verify=True)} == steps, one.log(0)
-            return report.exit_code
-
-    assert asyncio.run(run()) == code
+async def test_only_a_good_end_keeps_the_last_step(tmp_path: Path, end: str, code: int, steps: set[int]) -> None:
+    async with ranked(tmp_path, ENDS.format(end=end), snapshot_every_steps=2) as one:
+        (report,) = await one.all_ended()
+        assert {holding.step for holding in list_snapshots(one.shm, [0], verify=True)} == steps, one.log(0)
+        assert report.exit_code == code
 
 
-def test_a_long_stack_does_not_hide_that_a_lost_peer_aborted_the_rank(tmp_path: Path) -> None:
+async def test_a_long_stack_does_not_hide_that_a_lost_peer_aborted_the_rank(tmp_path: Path) -> None:
     lines = (ABORTED_BY_GLOO, ABORTED_BY_JAX, "a bug")
     script = f"import os\nprint({lines}[int(os.environ['RANK'])], *range(500), sep='\\n', flush=True)\nos.abort()"
-
-    async def run() -> list[bool]:
-        async with ranked(tmp_path, script, len(lines)) as one:
-            return [is_secondary_failure(report) for report in await one.all_ended()]
-
-    assert asyncio.run(run()) == [True, True, False]
+    async with ranked(tmp_path, script, len(lines)) as one:
+        assert [is_secondary_failure(report) for report in await one.all_ended()] == [True, True, False]

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import os
 import signal
 import socket
@@ -37,35 +36,29 @@ async def kill_store(one: Ranked, pid: int) -> None:
     await one.until(lambda: 1 not in one.launcher.stores)
 
 
-def test_the_store_listens_only_on_the_address_of_its_node(tmp_path: Path) -> None:
-    async def run() -> None:
-        async with ranked(tmp_path, "import time; time.sleep(600)") as one:
-            port = await one.launcher.stores.open(1, "127.0.0.2")
-            socket.create_connection(("127.0.0.2", port)).close()
-            with pytest.raises(ConnectionRefusedError):
-                socket.create_connection(("127.0.0.1", port))
-
-    asyncio.run(run())
+async def test_the_store_listens_only_on_the_address_of_its_node(tmp_path: Path) -> None:
+    async with ranked(tmp_path, "import time; time.sleep(600)") as one:
+        port = await one.launcher.stores.open(1, "127.0.0.2")
+        socket.create_connection(("127.0.0.2", port)).close()
+        with pytest.raises(ConnectionRefusedError):
+            socket.create_connection(("127.0.0.1", port))
 
 
 @pytest.mark.parametrize("when", ["before the launch", "after the launch"])
-def test_a_store_that_ends_before_the_ranks_met_ends_them(tmp_path: Path, when: str) -> None:
-    async def run() -> None:
-        async with ranked(tmp_path, "import time; time.sleep(600)") as one:
-            await one.ranks.stop(0)
-            port = await one.launcher.stores.open(1, "127.0.0.1")
-            pid = listener(one, port)
-            if when == "before the launch":
-                await kill_store(one, pid)
-            one.ranks.launch(LaunchOrder(1, RestoreOrder(Source.NONE, 0), 1, "127.0.0.1", port, True), None)
-            if when == "after the launch":
-                await one.until(lambda: one.ranks.pids())
-                await kill_store(one, pid)
-            (report,) = await one.all_ended()
-            assert (report.generation, report.signal, report.signaled_by_us) == (1, signal.SIGKILL, False)
-            assert [(rank, reason) for rank, reason, _ in one.context.notes] == [(0, "Notice")]
-
-    asyncio.run(run())
+async def test_a_store_that_ends_before_the_ranks_met_ends_them(tmp_path: Path, when: str) -> None:
+    async with ranked(tmp_path, "import time; time.sleep(600)") as one:
+        await one.ranks.stop(0)
+        port = await one.launcher.stores.open(1, "127.0.0.1")
+        pid = listener(one, port)
+        if when == "before the launch":
+            await kill_store(one, pid)
+        one.ranks.launch(LaunchOrder(1, RestoreOrder(Source.NONE, 0), 1, "127.0.0.1", port, True), None)
+        if when == "after the launch":
+            await one.until(lambda: one.ranks.pids())
+            await kill_store(one, pid)
+        (report,) = await one.all_ended()
+        assert (report.generation, report.signal, report.signaled_by_us) == (1, signal.SIGKILL, False)
+        assert [(rank, reason) for rank, reason, _ in one.context.notes] == [(0, "Notice")]
 
 
 STEPS = """
@@ -82,16 +75,13 @@ def steps(one: Ranked) -> int:
     return one.ranks.reports()[0].step or 0
 
 
-def test_ranks_that_have_met_go_on_without_the_store(tmp_path: Path) -> None:
-    async def run() -> None:
-        async with ranked(tmp_path, STEPS) as one:
-            await one.ranks.stop(0)
-            port = await one.launcher.stores.open(1, "127.0.0.1")
-            pid = listener(one, port)
-            one.ranks.launch(LaunchOrder(1, RestoreOrder(Source.NONE, 0), 1, "127.0.0.1", port, True), None)
-            await one.until(lambda: steps(one) >= 2)
-            await kill_store(one, pid)
-            reached = steps(one)
-            await one.until(lambda: steps(one) > reached + 10)
-
-    asyncio.run(run())
+async def test_ranks_that_have_met_go_on_without_the_store(tmp_path: Path) -> None:
+    async with ranked(tmp_path, STEPS) as one:
+        await one.ranks.stop(0)
+        port = await one.launcher.stores.open(1, "127.0.0.1")
+        pid = listener(one, port)
+        one.ranks.launch(LaunchOrder(1, RestoreOrder(Source.NONE, 0), 1, "127.0.0.1", port, True), None)
+        await one.until(lambda: steps(one) >= 2)
+        await kill_store(one, pid)
+        reached = steps(one)
+        await one.until(lambda: steps(one) > reached + 10)

@@ -199,21 +199,18 @@ def untrusted_peers(one: Ranked) -> list[str]:
 
 
 @pytest.mark.slow
-def test_another_user_cannot_join_through_the_store_that_waits_for_the_next_generation(tmp_path: Path) -> None:
-    async def run() -> None:
-        async with ranked(tmp_path, SENDS_WEIGHTS, ranks=2, framework="pytorch", strategy="ddp") as one:
-            port = await next_store(one)
-            attack = await asyncio.create_subprocess_exec(
-                sys.executable, "-c", TAKES_RANK_1, str(port), stdout=subprocess.PIPE, env=os.environ | {"GLOO_SOCKET_IFNAME": "lo"}
-            )
-            restart(one, port)
-            assert (await attack.communicate())[0].decode().splitlines() == ["behind the gate: False"] * 2
-            (one.work / "go").touch()
-            await one.until(lambda: all("weights 42.0" in log(one, rank) for rank in (0, 1)))
-            refused = "connected to the ranks' rendezvous store. KeepStep refused the connection, so it got nothing"
-            assert untrusted_peers(one) == [f'"user {NOBODY} of this machine {refused}']
-
-    asyncio.run(run())
+async def test_another_user_cannot_join_through_the_store_that_waits_for_the_next_generation(tmp_path: Path) -> None:
+    async with ranked(tmp_path, SENDS_WEIGHTS, ranks=2, framework="pytorch", strategy="ddp") as one:
+        port = await next_store(one)
+        attack = await asyncio.create_subprocess_exec(
+            sys.executable, "-c", TAKES_RANK_1, str(port), stdout=subprocess.PIPE, env=os.environ | {"GLOO_SOCKET_IFNAME": "lo"}
+        )
+        restart(one, port)
+        assert (await attack.communicate())[0].decode().splitlines() == ["behind the gate: False"] * 2
+        (one.work / "go").touch()
+        await one.until(lambda: all("weights 42.0" in log(one, rank) for rank in (0, 1)))
+        refused = "connected to the ranks' rendezvous store. KeepStep refused the connection, so it got nothing"
+        assert untrusted_peers(one) == [f'"user {NOBODY} of this machine {refused}']
 
 
 @pytest.mark.slow

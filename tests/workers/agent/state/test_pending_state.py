@@ -44,43 +44,37 @@ def steps(agent: Agent) -> list[int]:
     return sorted(held.step for held in list_snapshots(agent.context.shm, [0], verify=False))
 
 
-def test_ranks_wait_and_all_snapshots_stay_until_every_node_has_the_state(tmp_path: Path) -> None:
-    async def run() -> None:
-        async with led(led_spec(tmp_path), SCRIPT) as group:
-            (agent,) = group.agents
-            await group.launch()
-            await group.until(lambda: steps(agent) == [2, 3], look=False)
-            await group.launch(RestoreOrder(Source.MEMORY, 2, pending=True))
-            assert [held.verified for held in agent.status().own_snapshots] == [False, False]
-            await group.call(FetchParts(1, (FetchPlan(0, (), ()),)))
-            await group.until(lambda: agent.status().fetch.done and agent.status().ranks[0].phase is RankPhase.RESTORE, look=False)
-            await group.call(AllowRestore(0))  # a late order
-            await asyncio.sleep(0.2)
-            assert (agent.status().ranks[0].restored_at, steps(agent)) == (None, [2, 3])
-            await group.call(AllowRestore(1))
-            await group.until(lambda: group.steps() == 4, look=False)
-            assert agent.status().ranks[0].restored == 2
-
-    asyncio.run(run())
+async def test_ranks_wait_and_all_snapshots_stay_until_every_node_has_the_state(tmp_path: Path) -> None:
+    async with led(led_spec(tmp_path), SCRIPT) as group:
+        (agent,) = group.agents
+        await group.launch()
+        await group.until(lambda: steps(agent) == [2, 3], look=False)
+        await group.launch(RestoreOrder(Source.MEMORY, 2, pending=True))
+        assert [held.verified for held in agent.status().own_snapshots] == [False, False]
+        await group.call(FetchParts(1, (FetchPlan(0, (), ()),)))
+        await group.until(lambda: agent.status().fetch.done and agent.status().ranks[0].phase is RankPhase.RESTORE, look=False)
+        await group.call(AllowRestore(0))  # a late order
+        await asyncio.sleep(0.2)
+        assert (agent.status().ranks[0].restored_at, steps(agent)) == (None, [2, 3])
+        await group.call(AllowRestore(1))
+        await group.until(lambda: group.steps() == 4, look=False)
+        assert agent.status().ranks[0].restored == 2
 
 
-def test_a_damaged_step_costs_more_launches_but_no_budget(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_damaged_step_costs_more_launches_but_no_budget(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     from tests.workers.local_group import coordinated  # it imports Ray
 
-    async def run() -> None:
-        async with coordinated(led_spec(tmp_path, verification="skip"), monkeypatch, SCRIPT) as group:
-            await group.until(lambda: group.coordinator.group.progress.best_step == 3 and steps(group.actors[0].agent) == [2, 3])
-            agent = group.actors[0].agent
-            ((path, header),) = [(path, header) for *_, path, header in iter_headers(agent.context.shm, [0]) if header.step == 3]
-            flip(path, header.own_sections()[0].stop - 100)
-            os.kill(agent.ranks.pids()[0], signal.SIGKILL)
-            await group.until(lambda: [i.recovered_at for i in group.coordinator.group.history.incidents if i.recovered_at])
-            state = group.coordinator.group
-            (incident,) = state.history.incidents
-            assert (incident.restored_from, incident.resumed_step, incident.lost_steps) == (Source.MEMORY, 2, 1)
-            assert (state.generation.number, len(state.history.failures)) == (2, 1)
-            (why,) = [event.message for event in state.event_log.events if event.reason == "StateUnusable"]
-            assert why.startswith("step 3 cannot be restored")
-            assert "the own part of rank 0 is damaged" in why
-
-    asyncio.run(run())
+    async with coordinated(led_spec(tmp_path, verification="skip"), monkeypatch, SCRIPT) as group:
+        await group.until(lambda: group.coordinator.group.progress.best_step == 3 and steps(group.actors[0].agent) == [2, 3])
+        agent = group.actors[0].agent
+        ((path, header),) = [(path, header) for *_, path, header in iter_headers(agent.context.shm, [0]) if header.step == 3]
+        flip(path, header.own_sections()[0].stop - 100)
+        os.kill(agent.ranks.pids()[0], signal.SIGKILL)
+        await group.until(lambda: [i.recovered_at for i in group.coordinator.group.history.incidents if i.recovered_at])
+        state = group.coordinator.group
+        (incident,) = state.history.incidents
+        assert (incident.restored_from, incident.resumed_step, incident.lost_steps) == (Source.MEMORY, 2, 1)
+        assert (state.generation.number, len(state.history.failures)) == (2, 1)
+        (why,) = [event.message for event in state.event_log.events if event.reason == "StateUnusable"]
+        assert why.startswith("step 3 cannot be restored")
+        assert "the own part of rank 0 is damaged" in why
