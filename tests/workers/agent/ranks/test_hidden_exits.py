@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from keepstep.protocol.status_page import KILLED
-from tests.workers.agent.shell_jobs import run_job
+from tests.workers.agent.ranks.shell_jobs import run_job
 from tests.workers.local_ranks import ranked
 from workers.contract.messages import FailureClass, RankReport
 

@@ -13,7 +13,7 @@ import pytest
 from keepstep.launcher.command.command_line import split_command
 from keepstep.protocol.rank_config import RankPosition
 from keepstep.run.claim import find_rank_mismatch
-from tests.workers.agent.shell_jobs import run_job
+from tests.workers.agent.ranks.shell_jobs import run_job
 from tests.workers.local_ranks import ranked
 from workers.contract.messages import FailureClass, RankReport
 from workers.policy.diagnosis.rank_progress import mark_ended_if_raised
