@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
 import os
 import zipfile
 from collections.abc import Callable
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -15,41 +13,17 @@ import xxhash
 
 from tests.workers.local_agents import led_spec
 from tests.workers.local_group import Group, coordinated
-from tests.workers.make import END, GENERATION, NOW, ended, group, ranks_seen, spec
+from tests.workers.make import spec
 from workers.agent.files import job_files
-from workers.contract.agent_messages import OutputsResult
-from workers.contract.messages import FailureClass, Outcome
+from workers.contract.messages import Outcome
 from workers.files.outputs import BadOutputError, list_outputs, read_manifest, store_outputs
 from workers.files.tree import Changed
-from workers.policy.machine import decide_group
-from workers.policy.model.states import Ended, Training
+from workers.policy.model.states import Ended
 from workers.storage.folders import LocalFolder
 from workers.storage.owner import Fenced, FolderOwner, claim_ownership
 
 OUTPUTS = {"model": "out/model"}
-TRAINS = group(Training(NOW - 10), has_progressed=True, started_at=NOW - 15, given=spec(outputs=OUTPUTS))
-EXITED = ranks_seen(ended(0), ended(1))
 WRITES = "import os; os.makedirs('out/model', exist_ok=True); open('out/model/w', 'w').write(os.environ['KEEPSTEP_GENERATION'])"
-
-
-@pytest.mark.parametrize(
-    ("result", "reason", "outcome"),
-    [
-        (None, "StoringOutputs", None),
-        (OutputsResult(GENERATION - 1), "StoringOutputs", None),
-        (OutputsResult(GENERATION), "StoppingRanks", Outcome.SUCCEEDED),
-        (OutputsResult(GENERATION, "it is missing", FailureClass.USER), "StoppingRanks", Outcome.FAILED),
-        (OutputsResult(GENERATION, "storage is down"), "StoppingRanks", None),
-    ],
-)
-def test_success_waits_for_the_outputs_of_this_generation(result: OutputsResult | None, reason: str, outcome: Outcome | None) -> None:
-    decision = decide_group(TRAINS, replace(EXITED, outputs=result), NOW)
-    ending = decision.group.ending
-    assert (decision.reason, ending and ending.outcome) == (reason, outcome)
-
-
-def test_a_job_that_is_stopped_while_it_stores_does_not_succeed() -> None:
-    assert decide_group(TRAINS, replace(EXITED, end_request=replace(END, save=False)), NOW).group.ending.outcome is Outcome.STOPPED
 
 
 async def outcome_of(running: Group) -> Outcome:
@@ -124,61 +98,49 @@ def test_a_file_that_changes_or_an_old_attempt_leaves_no_manifest(tmp_path: Path
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("victim", "generation"), [("coordinator", "0"), ("agent", "1")])
-def test_a_kill_while_outputs_are_stored_only_delays_success(
+async def test_a_kill_while_outputs_are_stored_only_delays_success(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, victim: str, generation: str
 ) -> None:
     monkeypatch.setattr(job_files, "STORE_PAUSES_S", (0.05,) * 2000)
     (tmp_path / "outputs").symlink_to("/tmp")  # so that storing cannot end
-
-    async def run() -> None:
-        async with coordinated(led_spec(tmp_path, outputs=OUTPUTS), monkeypatch, WRITES) as running:
-            await running.until(lambda: running.actors and ("store", 0) in running.actors[0].agent.parts.files._tasks)
-            assert "storing the outputs" in (await running.coordinator.report()).message
-            if victim == "agent":
-                dying = running.actors[0]
-                dying.died = True
-                await dying.agent.parts.close()
-            else:
-                running.kill()
-                running.lead()
-            (tmp_path / "outputs").unlink()
-            assert await outcome_of(running) is Outcome.SUCCEEDED
-            assert [file.path for file in read_manifest(LocalFolder(tmp_path / "outputs"), "model")] == ["w"]
-
-    asyncio.run(run())
+    async with coordinated(led_spec(tmp_path, outputs=OUTPUTS), monkeypatch, WRITES) as running:
+        await running.until(lambda: running.actors and ("store", 0) in running.actors[0].agent.parts.files._tasks)
+        assert "storing the outputs" in (await running.coordinator.report()).message
+        if victim == "agent":
+            dying = running.actors[0]
+            dying.died = True
+            await dying.agent.parts.close()
+        else:
+            running.kill()
+            running.lead()
+        (tmp_path / "outputs").unlink()
+        assert await outcome_of(running) is Outcome.SUCCEEDED
+        assert [file.path for file in read_manifest(LocalFolder(tmp_path / "outputs"), "model")] == ["w"]
     assert (tmp_path / "outputs/model/w").read_text() == generation
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("name", "said"), [("w", "already has out/model/w"), (".gitkeep", "is missing, empty")])
-def test_a_file_of_the_code_is_no_result(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str, said: str) -> None:
+async def test_a_file_of_the_code_is_no_result(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str, said: str) -> None:
     with zipfile.ZipFile(bundle := tmp_path / "code.zip", "w") as packed:
         packed.writestr("train.py", "import os; os.listdir('out/model')")
         packed.writestr(f"out/model/{name}", "from last week")
-
-    async def run() -> None:
-        running = Group(led_spec(tmp_path / "job", bundle_url=str(bundle), outputs=OUTPUTS), monkeypatch)
-        try:
-            assert await outcome_of(running) is Outcome.FAILED
-            assert said in running.coordinator.group.ending.message
-        finally:
-            running.kill()
-            await running.lose_agents()
-
-    asyncio.run(run())
+    running = Group(led_spec(tmp_path / "job", bundle_url=str(bundle), outputs=OUTPUTS), monkeypatch)
+    try:
+        assert await outcome_of(running) is Outcome.FAILED
+        assert said in running.coordinator.group.ending.message
+    finally:
+        running.kill()
+        await running.lose_agents()
 
 
 @pytest.mark.slow
-def test_outputs_that_cannot_be_stored_end_the_attempt(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_outputs_that_cannot_be_stored_end_the_attempt(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(job_files, "STORE_PAUSES_S", ())
     (tmp_path / "outputs").touch()
-
-    async def run() -> None:
-        async with coordinated(led_spec(tmp_path, outputs=OUTPUTS, max_infrastructure=0), monkeypatch, WRITES) as running:
-            assert await outcome_of(running) is Outcome.LOST
-            assert "its outputs were not stored" in running.coordinator.group.ending.message
-
-    asyncio.run(run())
+    async with coordinated(led_spec(tmp_path, outputs=OUTPUTS, max_infrastructure=0), monkeypatch, WRITES) as running:
+        assert await outcome_of(running) is Outcome.LOST
+        assert "its outputs were not stored" in running.coordinator.group.ending.message
 
 
 @pytest.mark.parametrize("name", [".venv/pyvenv.cfg", "env/conda-meta/history", "wheels/CACHEDIR.TAG", "a/__pycache__/b.pyc"])

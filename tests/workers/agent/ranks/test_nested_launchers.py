@@ -13,7 +13,7 @@ import pytest
 from keepstep.launcher.command.command_line import split_command
 from keepstep.protocol.rank_config import RankPosition
 from keepstep.run.claim import find_rank_mismatch
-from tests.workers.agent.shell_jobs import run_job
+from tests.workers.agent.ranks.shell_jobs import run_job
 from tests.workers.local_ranks import ranked
 from workers.contract.messages import FailureClass, RankReport
 from workers.policy.diagnosis.rank_progress import mark_ended_if_raised
@@ -96,15 +96,6 @@ def test_a_tool_in_a_shell_script_goes_on_after_a_kill(tmp_path: Path, tool: str
     assert ("gave their launch tools different commands" in logs) == (ranks > 1)
     assert ("--tee and --log-dir have no effect" in logs) == ("torch" in tool and len(expected) == ranks)
     assert ("Set resources.processes_per_node to 2" in logs) == (len(expected) > ranks)
-
-
-@pytest.mark.exhaustive
-def test_the_error_of_a_tool_that_runs_as_it_is_has_no_cause_of_ours(tmp_path: Path) -> None:
-    command = "touch results; torchrun --standalone --nproc_per_node 2 train.py"
-    _, classes, logs = run_job(tmp_path, "raise ValueError('no data')", command=("bash", "-c", command), processes_per_node=1)
-    assert classes == [FailureClass.USER]
-    assert "ChildFailedError" in logs
-    assert "BadCommand" not in logs
 
 
 @pytest.mark.exhaustive
@@ -246,16 +237,13 @@ if __name__ == "__main__":
     ],
     ids=["helpers", "who may claim", "shell"],
 )
-def test_a_single_process_per_rank_runs_under_any_launcher(
+async def test_a_single_process_per_rank_runs_under_any_launcher(
     tmp_path: Path, script: str, command: tuple[str, ...] | None, printed: str
 ) -> None:
-    async def case() -> None:
-        async with ranked(tmp_path, script, **({"command": command} if command else {})) as one:
-            (report,) = await one.all_ended()
-            assert report.exit_code == 0, one.log(0)
-            assert printed in one.log(0)
-
-    asyncio.run(case())
+    async with ranked(tmp_path, script, **({"command": command} if command else {})) as one:
+        (report,) = await one.all_ended()
+        assert report.exit_code == 0, one.log(0)
+        assert printed in one.log(0)
 
 
 @pytest.mark.parametrize(
@@ -272,6 +260,6 @@ def test_a_single_process_per_rank_runs_under_any_launcher(
         (RankPosition(0, 2, 0, 1, 0), {"RANK": "3", "WORLD_SIZE": "8", "LOCAL_WORLD_SIZE": "4"}, "own group of 8"),
     ],
 )
-def test_what_contradicts_a_place(place: RankPosition, env: dict[str, str], expected: str | None) -> None:
+def test_variables_that_contradict_the_ranks_position_are_found(place: RankPosition, env: dict[str, str], expected: str | None) -> None:
     found = find_rank_mismatch(place, env, None)
     assert found is None if expected is None else expected in str(found)

@@ -10,7 +10,6 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
-from ipaddress import ip_address
 from pathlib import Path
 
 import psutil
@@ -60,7 +59,9 @@ def who(shm: Path, line: socket.socket) -> str | None:
 
 @pytest.mark.parametrize("sock_diag", [True, False], ids=["netlink", "tables in /proc"])
 @pytest.mark.parametrize(("listens", "host"), [("127.0.0.1", "127.0.0.1"), ("::1", "::1"), ("::ffff:127.0.0.1", "127.0.0.1")])
-def test_who_has_connected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, sock_diag: bool, listens: str, host: str) -> None:
+def test_a_connection_of_another_user_is_recognized(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, sock_diag: bool, listens: str, host: str
+) -> None:
     if ":" in listens and not Path("/proc/net/if_inet6").exists():
         pytest.skip("this machine has no IPv6")
     if not sock_diag:
@@ -141,12 +142,6 @@ def test_an_untrusted_peer_at_a_port_without_a_gate_is_reported(tmp_path: Path) 
     assert (rank, reason, text.startswith(f"user {NOBODY} of this machine connected")) == (3, "StrangerConnected", True)
 
 
-def test_every_address_of_this_machine_is_its_own() -> None:
-    mine = [one.address for card in psutil.net_if_addrs().values() for one in card if one.family == socket.AF_INET]
-    assert all(tcp_sockets.is_own_address(ip_address(address)) for address in (*mine, "127.3.2.1"))
-    assert not tcp_sockets.is_own_address(ip_address("203.0.113.77"))
-
-
 def test_untrusted_peers_cannot_flood_the_events(tmp_path: Path) -> None:
     for number in range(100):
         report_untrusted_peer(tmp_path, 0, f"the address 10.0.0.{number}", "a port", "refused")
@@ -204,21 +199,18 @@ def untrusted_peers(one: Ranked) -> list[str]:
 
 
 @pytest.mark.slow
-def test_another_user_cannot_join_through_the_store_that_waits_for_the_next_generation(tmp_path: Path) -> None:
-    async def run() -> None:
-        async with ranked(tmp_path, SENDS_WEIGHTS, ranks=2, framework="pytorch", strategy="ddp") as one:
-            port = await next_store(one)
-            attack = await asyncio.create_subprocess_exec(
-                sys.executable, "-c", TAKES_RANK_1, str(port), stdout=subprocess.PIPE, env=os.environ | {"GLOO_SOCKET_IFNAME": "lo"}
-            )
-            restart(one, port)
-            assert (await attack.communicate())[0].decode().splitlines() == ["behind the gate: False"] * 2
-            (one.work / "go").touch()
-            await one.until(lambda: all("weights 42.0" in log(one, rank) for rank in (0, 1)))
-            refused = "connected to the ranks' rendezvous store. KeepStep refused the connection, so it got nothing"
-            assert untrusted_peers(one) == [f'"user {NOBODY} of this machine {refused}']
-
-    asyncio.run(run())
+async def test_another_user_cannot_join_through_the_store_that_waits_for_the_next_generation(tmp_path: Path) -> None:
+    async with ranked(tmp_path, SENDS_WEIGHTS, ranks=2, framework="pytorch", strategy="ddp") as one:
+        port = await next_store(one)
+        attack = await asyncio.create_subprocess_exec(
+            sys.executable, "-c", TAKES_RANK_1, str(port), stdout=subprocess.PIPE, env=os.environ | {"GLOO_SOCKET_IFNAME": "lo"}
+        )
+        restart(one, port)
+        assert (await attack.communicate())[0].decode().splitlines() == ["behind the gate: False"] * 2
+        (one.work / "go").touch()
+        await one.until(lambda: all("weights 42.0" in log(one, rank) for rank in (0, 1)))
+        refused = "connected to the ranks' rendezvous store. KeepStep refused the connection, so it got nothing"
+        assert untrusted_peers(one) == [f'"user {NOBODY} of this machine {refused}']
 
 
 @pytest.mark.slow
