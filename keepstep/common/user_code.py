@@ -12,11 +12,11 @@ from pathlib import Path
 from types import CodeType, FrameType, FunctionType
 from typing import Any, NamedTuple
 
-_KEEPSTEP_FOLDER = f"{Path(__file__).parents[1]}/"
+KEEPSTEP_FOLDER = f"{Path(__file__).parents[1]}/"
 _INSTALLED_PATH_MARKS = (
     "site-packages",
     "dist-packages",
-    _KEEPSTEP_FOLDER,
+    KEEPSTEP_FOLDER,
     f"{Path(os.__file__).parent}/",
     "<frozen ",
 )
@@ -55,7 +55,7 @@ def adopt_calling_package() -> None:
     if frame is None:
         return
     file = frame.f_code.co_filename
-    if is_user_file(file) or file.startswith(_KEEPSTEP_FOLDER):
+    if is_user_file(file) or file.startswith(KEEPSTEP_FOLDER):
         return
     _user_packages.add(_package_path(frame))
     # The cached answers still treat the package as a library.
@@ -70,7 +70,7 @@ def note_trainer_caller(library: str) -> None:
     """
     # Find the first frame outside KeepStep, which has called the trainer.
     frame = sys._getframe(1)
-    while frame.f_back and frame.f_code.co_filename.startswith(_KEEPSTEP_FOLDER):
+    while frame.f_back and frame.f_code.co_filename.startswith(KEEPSTEP_FOLDER):
         frame = frame.f_back
     package = str(frame.f_globals.get("__name__")).partition(".")[0]
     is_trainer_library = package == library.partition(".")[0]

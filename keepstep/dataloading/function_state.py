@@ -46,8 +46,6 @@ _LIBRARIES = {
     "PIL",
     "regex",
     "keepstep",
-}
-_LIBRARIES |= {
     "datasets",
     "transformers",
     "accelerate",

@@ -6,8 +6,7 @@ buffer began. A restart seeks to there, and drops the rows that were handed out 
 about ``buffer_size * (1 + log2(buffer_size) / 2)`` rows again.
 
 The rows that were in the buffer when that round began have all left by now. So the restart puts
-empty "stand-ins" in their place, which only keep the permutations the same. The position is text
-that we append to the state's ``type``, because the library refuses keys that it does not know.
+empty "stand-ins" in their place, which only keep the permutations the same.
 
 The library's own code still decides the order. Import this module only if the script uses
 ``datasets``.

@@ -59,7 +59,7 @@ class TrialConfig:
 class RankConfig:
     """The settings that a rank reads from its environment.
 
-    ``shm`` is None if no snapshots are taken. ``snapshot_every`` None means "auto". ``every_steps``
+    ``shm`` is None outside a job. ``snapshot_every`` None means "auto". ``every_steps``
     None: no periodic checkpoints.
     """
 

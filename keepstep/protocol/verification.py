@@ -1,8 +1,8 @@
 """The files with which a resume is verified: the sketch of the step after a snapshot, and a rank's
 verdict on its repetition.
 
-A sketch file is [size and checksum][header as JSON][newline][body]. Agents read the header, carry
-the file, and digest its samples.
+A sketch file is [size and checksum][header as JSON][newline][body]. Agents read the header, and
+carry the file.
 """
 
 from __future__ import annotations

@@ -315,7 +315,7 @@ class Snapshotter:
     # -- copying
 
     def wait_for_copy(self) -> None:
-        """Wait for the copy in the background, if there is one, and recreate removed slots.
+        """Wait for the copy in the background, if there is one.
 
         Only then is ``writer`` up to date.
         """

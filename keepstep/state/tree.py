@@ -2,7 +2,7 @@
 
 State is a tree of dict, OrderedDict, Counter (with str or int keys, in order), list, tuple, None,
 bool, int, float, str, bytes, NumPy scalars, NumPy arrays and dense torch tensors.
-``unflatten_tree(*flatten(x))`` equals ``x`` in every bit and type, except that tensors come back
+A restored tree equals the saved one in every bit and type, except that tensors come back
 detached, contiguous and on the CPU. Nothing is pickled. Equal trees give equal paths in the same
 order on all ranks.
 

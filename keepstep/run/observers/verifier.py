@@ -432,7 +432,7 @@ class ResumeVerifier:
         try:
             before, rest = unpack_sample(sketch.body)
             after, _ = unpack_sample(rest)
-            verification, detail, _ = compare_step(before, after, repeated.wait(), updates)
+            verification, detail = compare_step(before, after, repeated.wait(), updates)
         except (ValueError, TypeError, LookupError):
             verification = Verification.UNVERIFIED
             detail = "has a sketch that cannot be read"

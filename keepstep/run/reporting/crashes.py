@@ -4,13 +4,12 @@ through it.
 
 from __future__ import annotations
 
-import os
 import re
 import traceback
 
+from keepstep.common.user_code import KEEPSTEP_FOLDER
 from keepstep.patches.patch import PatchMismatch
 
-_PACKAGE = os.path.dirname(os.path.dirname(os.path.dirname(__file__))) + os.sep
 # Native code has no frames. So the errors of GPUs, peers, disks and memory seem to arise in
 # whatever line has called it.
 _PROGRAMMING_ERRORS = (
@@ -35,7 +34,7 @@ def is_crash(error: BaseException) -> bool:
     if isinstance(error, PatchMismatch):
         return True
     frames = traceback.extract_tb(error.__traceback__)
-    is_raised_in_keepstep = bool(frames) and frames[-1].filename.startswith(_PACKAGE)
+    is_raised_in_keepstep = bool(frames) and frames[-1].filename.startswith(KEEPSTEP_FOLDER)
     if not is_raised_in_keepstep or not isinstance(error, _PROGRAMMING_ERRORS):
         return False
     line = frames[-1].line or ""

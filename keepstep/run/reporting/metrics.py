@@ -35,7 +35,7 @@ class MetricPublisher:
     A value on an accelerator is read without waiting, so its step stays pending until it arrives.
 
     ``nonfinite_since`` is the first step of the current series of non-finite reports, once there
-    are PERSISTENT of them; else 0. It covers all steps only after ``settle``.
+    are PERSISTENT_REPORTS; else 0. It covers all steps only after ``settle``.
     """
 
     def __init__(

@@ -49,7 +49,7 @@ class TrialFactsLogger:
         self._steps += 1
         # The first step fills the prefetchers, so we begin to count batches only after it.
         if self._steps == 1:
-            self._measure("gradient_bytes", self._gradient_bytes)
+            self._measure("gradient_bytes", lambda: self._framework.gradient_bytes(self._parts()))
             BATCH_SIZES.attempt(self._hook_batch_sources)
         elif self._steps <= 1 + COUNTED_STEPS:
             self._measure("global_batch", self._global_batch)
@@ -83,9 +83,6 @@ class TrialFactsLogger:
         if value != getattr(self._facts, name):
             self._facts = replace(self._facts, **{name: value})
             _log(format_log_line(self._facts))
-
-    def _gradient_bytes(self) -> int | None:
-        return self._framework.gradient_bytes(self._parts())
 
     def _hook_batch_sources(self) -> None:
         """Patch torch's DataLoader and ``Batches`` to record the source of each fetched batch."""

@@ -129,14 +129,12 @@ class Checkpoint:
         folder with the LoRA adapter, for ``from_pretrained``.
         """
         target = resolve_export_path(Path(path), part, format)
-        tree = self._join_part_as_dict(part)
+        tree: Any = self._join_part_as_dict(part)
         if format == "peft":
             # Each rank saves the adapter's name and config with its rank-local state. Take those of
             # rank 0.
-            adapter = extract_lora_adapter(tree, self._stage_by_rank[0].rank_local.lora.get(part))
-            export_tree(adapter, self._files.read, target, format)
-        else:
-            export_tree(tree, self._files.read, target, format)
+            tree = extract_lora_adapter(tree, self._stage_by_rank[0].rank_local.lora.get(part))
+        export_tree(tree, self._files.read, target, format)
         return target
 
     def _join_part_as_dict(self, part: str) -> dict[Any, Any]:

@@ -110,10 +110,6 @@ class CheckpointContents:
         """Return the checksums of a file's blocks, which end where its index begins."""
         return self._index(name).sums
 
-    def read(self, extent: FileExtent) -> memoryview:
-        """Return the bytes of any range before a file's index. They belong to the caller."""
-        return _join_chunks(self.chunks(extent))
-
     def chunks(self, extent: FileExtent) -> Iterator[memoryview]:
         """Yield the bytes of any range before a file's index.
 
@@ -173,10 +169,3 @@ def _read_exactly(file: RawIOBase | BinaryIO, size: int, name: str) -> bytes:
             raise StateError(f"{name} ends early; it was truncated")
         data += more
     return data
-
-
-def _join_chunks(chunks: Iterator[memoryview]) -> memoryview:
-    data = bytearray()
-    for chunk in chunks:
-        data += chunk
-    return memoryview(data)

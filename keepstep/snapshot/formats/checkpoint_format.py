@@ -227,7 +227,11 @@ def parse_manifest(data: bytes) -> CheckpointManifest:
         fields = dict(body)
         fields["files"] = [FileEntry(**entry) for entry in body["files"]]
         manifest = CheckpointManifest(**fields)
-        check_plausible(manifest)
+        if not _is_plausible(manifest):
+            raise StateError(
+                "the manifest has file names or numbers that KeepStep never writes, "
+                "so another program created it"
+            )
         return manifest
     except (
         ValueError,
@@ -258,14 +262,6 @@ def check_file_count(count: int) -> None:
         raise StateError(
             f"the manifest names {count} files, but KeepStep never writes more than "
             f"{2 * MOST_RANKS}"
-        )
-
-
-def check_plausible(manifest: CheckpointManifest) -> None:
-    if not _is_plausible(manifest):
-        raise StateError(
-            "the manifest has file names or numbers that KeepStep never writes, "
-            "so another program created it"
         )
 
 

@@ -38,7 +38,7 @@ def list_copies(shm: Path, folder: str, world_size: int | None) -> dict[Path, Sl
     The folder holds copies of ranks' snapshots, or a checkpoint that was staged there from storage.
     With ``world_size``, return only the files that a job with so many ranks saved. Raises OSError.
     """
-    # If a later training in the same job still needs a staged checkpoint, the agent keeps links to
+    # If a later training in the same job still needs a staged checkpoint, the ranks keep links to
     # its files in a second folder. So look there too.
     links_folders = [NodeFiles(place).held(folder) for place in NodeFiles(shm).state_folders()]
     # A file in the folder itself wins over a link of the same name.

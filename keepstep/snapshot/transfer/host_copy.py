@@ -84,8 +84,7 @@ class ArrayCopier:
     ``copy`` takes arrays in the order of ``specs``.
 
     ``targets`` has the view that each array goes to, by index. Pass that view instead of an array
-    that is already there. ``written_bytes`` counts the bytes of arrays that the last copy had to
-    write.
+    that is already there.
     """
 
     def __init__(
@@ -111,7 +110,6 @@ class ArrayCopier:
         # ``find_missing`` sets these two for the next copy.
         self._fingerprints: dict[int, Hashable] = {}
         self._already_in_image: set[int] = set()
-        self.written_bytes = 0
 
     def _plan_batches(
         self, base: int, specs: Sequence[LeafSpec], layout: SafetensorsLayout
@@ -180,7 +178,6 @@ class ArrayCopier:
         fingerprints = self._fingerprints
         self._already_in_image = set()
         self._fingerprints = {}
-        self.written_bytes = 0
         with torch.no_grad() if torch is not None else contextlib.nullcontext():
             sums, contents = self._fill_image(arrays, skipped)
             # Hashing has shown whether the image still holds the skipped tensors.
@@ -219,7 +216,6 @@ class ArrayCopier:
         for batch in self._batches:
             if isinstance(batch, _SmallArrays):
                 _copy_small(batch, arrays)
-                self.written_bytes += batch.end - batch.start
             elif batch.index not in skipped:
                 self._copy_large(batch, arrays[batch.index], checksums)
             checksums.hash_up_to(batch.end)
@@ -260,15 +256,12 @@ class ArrayCopier:
             start = max(block, large.start)
             end = min(block + BLOCK, large.end)
             size = end - start
-            if source_address is None:
-                self.written_bytes += size
-            else:
+            if source_address is not None:
                 target = self._address + start
                 source = source_address + start - large.start
                 is_unchanged = may_be_frozen and _memcmp(target, source, size) == 0
                 if not is_unchanged:
                     ctypes.memmove(target, source, size)
-                    self.written_bytes += size
             checksums.hash_up_to(end)
 
 

@@ -62,13 +62,11 @@ class ValueDistance(NamedTuple):
 class StepComparison(NamedTuple):
     """The result of comparing a repeated step with its first run.
 
-    ``detail`` continues a sentence that begins with the step. ``path``: of the value that has
-    decided, unless all are equal.
+    ``detail`` continues a sentence that begins with the step.
     """
 
     verification: Verification
     detail: str
-    path: str | None = None
 
 
 def compare_step(
@@ -118,7 +116,7 @@ def compare_step(
             detail += f". These values differ, as times would: {others}"
     elif others:
         detail += f". Also different: {others}"
-    return StepComparison(verification, detail, decisive.path if decisive else None)
+    return StepComparison(verification, detail)
 
 
 def _find_other_differences(

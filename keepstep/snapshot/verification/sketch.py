@@ -65,23 +65,14 @@ def unpack_sample(data: bytes) -> tuple[StateSample, bytes]:
     """
     import numpy as np
 
-    rows, rest = split_sample(data)
-    sample = {
-        path: SampleReading(ReadingKind(kind), np.frombuffer(values, dtype), float(epsilon))
-        for path, kind, epsilon, dtype, values in rows
-    }
-    return sample, rest
-
-
-def split_sample(data: bytes) -> tuple[list[tuple[Any, ...]], bytes]:
-    """Like ``unpack_sample``, without NumPy: return rows of (path, kind, epsilon, type, bytes)."""
     line, _, data = data.partition(b"\n")
-    rows = []
+    sample = {}
     rest = memoryview(data)
     for path, kind, epsilon, dtype, size in json.loads(line):
-        rows.append((path, kind, epsilon, dtype, bytes(rest[:size])))
+        values = np.frombuffer(bytes(rest[:size]), dtype)
+        sample[path] = SampleReading(ReadingKind(kind), values, float(epsilon))
         rest = rest[size:]
-    return rows, bytes(rest)
+    return sample, bytes(rest)
 
 
 def readings_equal(first: SampleReading, second: SampleReading) -> bool:

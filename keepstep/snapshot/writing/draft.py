@@ -36,7 +36,6 @@ class SnapshotDraft:
         self._texts = texts
         self.specs = plan.shared.specs + plan.own.specs
         self.devices = devices_of(arrays)
-        self.written_bytes = 0
 
     def open(self) -> None:
         """Reserve the slot and mark it as WRITING. Raises OSError if shared memory is full."""
@@ -50,9 +49,7 @@ class SnapshotDraft:
         return [(arrays[:shared_count], shared_copier), (arrays[shared_count:], own_copier)]
 
     def fill(self, arrays: Sequence[Any]) -> None:
-        self.written_bytes = self.slot.fill(
-            [part for part, _ in self.pair_with_copiers(arrays)], self._texts
-        )
+        self.slot.fill([part for part, _ in self.pair_with_copiers(arrays)], self._texts)
 
     def targets(self) -> list[Any]:
         """Return the place of each array in the slot; None for an empty one."""

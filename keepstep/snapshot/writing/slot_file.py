@@ -143,8 +143,8 @@ class SlotFile:
         self.header = replace(header, state=WRITING, pinned=False)
         _put_header(self.memory, self.header)
 
-    def fill(self, arrays: Sequence[Sequence[Any]], texts: tuple[bytes, bytes]) -> int:
-        """Copy and hash both parts, and return the number of bytes that had to be written.
+    def fill(self, arrays: Sequence[Sequence[Any]], texts: tuple[bytes, bytes]) -> None:
+        """Copy and hash both parts.
 
         ``arrays`` and ``texts`` (the descriptions) each have the shared part first, then the own
         one. In the slot, each description follows the checksums of its part's arrays.
@@ -164,11 +164,6 @@ class SlotFile:
         shared_xxh3 = self._write_description(shared_place, shared_sums + shared_text)
         own_xxh3 = self._write_description(own_place, own_sums + own_text)
         self.header = replace(header, shared_xxh3=shared_xxh3, own_xxh3=own_xxh3)
-        return (
-            sum(copier.written_bytes for copier in self.copiers)
-            + header.shared_text
-            + header.own_text
-        )
 
     def _write_description(self, place: slice, description: bytes) -> int:
         """Write a part's description, and return the checksum of what the slot then holds."""

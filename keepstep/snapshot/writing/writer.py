@@ -51,9 +51,6 @@ class SnapshotWriter:
     ``restored`` is the newest step from before this generation; newer snapshots are discarded.
     ``slot_limit`` is the number of slots that fit, up to ``wanted_slots``. If none fits into
     memory, the only slot is on disk.
-
-    In a *round*, the agents make a large snapshot safe, and their *verdict* says which steps a
-    rank must keep.
     """
 
     def __init__(
@@ -68,7 +65,6 @@ class SnapshotWriter:
         )
         self._plan: SlotPlan | None = None
         self._frozen = FrozenArrayDetector(read_frozen_paths(shm, position.rank, restored))
-        self.bytes_written = 0  # by the last snapshot; a slot keeps what has not changed
         self._shm = shm
         self._rounds = RoundFiles(shm)
         self.shape_changes = 0  # number of times that the state's structure changed
@@ -228,7 +224,6 @@ class SnapshotWriter:
         if draft.header.large:
             self._rounds.ring()  # wake the agent for a round
         self.newest_step = draft.header.step
-        self.bytes_written = draft.written_bytes
 
     def _limit_slots_to_memory(self, size: int) -> None:
         """Lower ``slot_limit`` to the slots of ``size`` bytes that fit, and drop those beyond it.
@@ -280,7 +275,7 @@ class SnapshotWriter:
         return sorted(free, key=lambda slot: (slot.header.complete, slot.header.sequence))
 
     def readmit(self) -> None:
-        """Make the next ``write`` look for free memory again."""
+        """Make the next ``draft`` look for free memory again."""
         self.size = 0
         self.slot_limit = SLOTS
         self.is_on_disk = self._slots[DISK_SLOT].exists
