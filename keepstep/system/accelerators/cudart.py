@@ -11,7 +11,7 @@ import sys
 PORTABLE = 1
 
 
-def lock_pages(address: int, size: int) -> None:
+def register_host_memory(address: int, size: int) -> None:
     """Page-lock ``size`` bytes of host memory, so that GPUs can copy to it directly."""
     cuda = sys.modules["torch"].cuda
     code = int(cuda.cudart().cudaHostRegister(address, size, PORTABLE))
@@ -19,5 +19,5 @@ def lock_pages(address: int, size: int) -> None:
         raise RuntimeError(f"cudaHostRegister failed with error {code}")
 
 
-def unlock_pages(address: int) -> None:
+def unregister_host_memory(address: int) -> None:
     sys.modules["torch"].cuda.cudart().cudaHostUnregister(address)

@@ -38,8 +38,8 @@ class GpuVendor:
     hardware_queues_variable: str  # the variable that limits the hardware queues of a process
     # Page-lock host memory, given its address and size in bytes. Raises RuntimeError. On ROCm,
     # PyTorch maps these calls to HIP.
-    lock_pages: Callable[[int, int], None] = cudart.lock_pages
-    unlock_pages: Callable[[int], None] = cudart.unlock_pages
+    lock_pages: Callable[[int, int], None] = cudart.register_host_memory
+    unlock_pages: Callable[[int], None] = cudart.unregister_host_memory
     errors: tuple[texts.ErrorTextSource, ...]
     aborts: tuple[str, ...]  # parts of the lines with which its libraries end a process
 
