@@ -11,7 +11,7 @@ from keepstep.protocol.notes import read_notes
 from keepstep.protocol.rank_config import read_environment
 from keepstep.protocol.status_page import StatusPage
 from keepstep.run.api import Run
-from keepstep.snapshot.formats.slots import SectionKind, iter_headers
+from keepstep.snapshot.formats.slots import SectionKind, iter_headers, list_snapshots
 from workers.checkpoint.catalog import stage_checkpoint
 from workers.checkpoint.writer import commit_checkpoint, write_share
 
@@ -25,6 +25,11 @@ def plain_run(shm: Path | None, **variables: str) -> Run:
 
 def resumed_run(shm: Path, step: int) -> Run:
     return plain_run(shm, KEEPSTEP_RESTORE=json.dumps({"step": step, "source": "memory", "staged": None}))
+
+
+def newest_step(shm: Path) -> int:
+    """Return the step of rank 0's newest valid snapshot, or 0."""
+    return max((held.step for held in list_snapshots(shm, [0], verify=True) if held.valid), default=0)
 
 
 def note_texts(shm: Path, reason: str) -> str:

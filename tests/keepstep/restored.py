@@ -2,31 +2,17 @@
 
 from __future__ import annotations
 
+import tempfile
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-import numpy as np
-
-from keepstep.snapshot.formats.layout import read_extents
+from keepstep.protocol.rank_config import RankPosition
+from keepstep.snapshot.formats.slots import list_snapshots
 from keepstep.snapshot.reading.reader import RestoredState, open_copies, open_snapshot
+from keepstep.snapshot.writing.writer import SnapshotWriter
 from keepstep.state.saved_arrays import load_tree
-from keepstep.state.tree import LeafSpec, numpy_type
-
-
-def materialize_array(spec: LeafSpec, data: memoryview) -> Any:
-    """Return a new array with the bytes of ``data``."""
-    if spec.kind == "torch":
-        import torch
-
-        out = torch.empty(spec.shape, dtype=getattr(torch, spec.dtype))
-        if spec.size:
-            # Copy as bytes, because the data may be read-only and unaligned.
-            out.reshape(-1).view(torch.uint8).numpy()[...] = np.frombuffer(data, np.uint8)
-        return out
-    array = np.frombuffer(data, dtype=numpy_type(spec.dtype)).reshape(spec.shape).copy()
-    return array[()] if spec.kind == "scalar" else array
 
 
 def copied(state: RestoredState) -> RestoredState:
@@ -41,6 +27,9 @@ def read_staged(folder: Path, rank: int, world_size: int) -> RestoredState:
     return copied(open_copies(folder.parent, folder.name, rank, world_size))
 
 
-def locate(data: memoryview) -> dict[str, memoryview]:
-    """Return the arrays in a safetensors file by path."""
-    return {path: data[start:end] for path, (start, end) in read_extents(lambda at, size: data[at : at + size], len(data)).items()}
+def round_trip(tree: Any) -> Any:
+    """Save a tree in a snapshot, verify its checksums, and read it again."""
+    with tempfile.TemporaryDirectory() as folder:
+        SnapshotWriter(Path(folder), RankPosition(0, 1, 0, 1, 0), 0).write(1, {}, tree, pin=False)
+        assert list_snapshots(Path(folder), [0], verify=True)[0].valid
+        return read_snapshot(Path(folder), 0, [0], 1).own

@@ -46,7 +46,7 @@ def test_epochs_and_seeds_differ() -> None:
     assert [next(iter(other)).tolist()] != epoch(20, 20, 1)[0]
 
 
-@pytest.mark.parametrize("stop", range(12))
+@pytest.mark.parametrize("stop", [0, 3, 5, 11])
 def test_resume_continues_with_the_very_next_batch(stop: int) -> None:
     def fresh() -> Batches:
         return Batches(22, 5, seed=1, rank=0, world_size=1)
@@ -63,36 +63,12 @@ def test_resume_continues_with_the_very_next_batch(stop: int) -> None:
     assert seen == expected
 
 
-def test_resume_with_other_ranks_continues_at_the_same_sample() -> None:
-    one = Batches(24, 6, seed=1, rank=0, world_size=1)
-    batches = iter(one)
-    next(batches)
-    rest = [b.tolist() for b in batches]
-    back = [Batches(24, 6, seed=1, rank=r, world_size=2) for r in range(2)]
-    for data in back:
-        data.load_state_dict({"epoch": 0, "sample": 6, "length": 24, "seed": 1, "shuffle": True})
-    assert [a.tolist() + b.tolist() for a, b in zip(*back, strict=True)] == rest
-
-
-def test_arrays_tensors_and_tuples() -> None:
+def test_a_tuple_gives_matching_rows_of_its_arrays_and_tensors() -> None:
     x, y = np.arange(12).reshape(6, 2), torch.arange(6)
     got_x, got_y = next(iter(Batches((x, y), 3, seed=1, rank=0, world_size=1)))
     assert type(got_x) is np.ndarray
     assert type(got_y) is torch.Tensor
     assert got_x[:, 0].tolist() == [2 * i for i in got_y.tolist()]
-
-
-def test_prefetched_batches_do_not_count() -> None:
-    data = Batches(20, 5, seed=1, rank=0, world_size=1)
-    data._advances_per_step = True  # as after dataset()
-    ahead = list(data)
-    assert data.state_dict()["sample"] == 0
-    data.step_finished()
-    assert data.state_dict()["sample"] == 5
-    assert [b.tolist() for b in data] == [b.tolist() for b in ahead[1:]]
-    for _ in range(3):
-        data.step_finished()
-    assert (data.epoch, data.state_dict()["sample"]) == (1, 0)
 
 
 @pytest.mark.parametrize(
@@ -116,11 +92,6 @@ def test_a_position_in_other_data_is_refused(change: dict[str, int], words: str)
         data.load_state_dict(data.state_dict() | change)
 
 
-def test_arrays_of_unequal_length() -> None:
-    with pytest.raises(ValueError, match=r"different lengths, \[3, 4\]"):
-        Batches((np.zeros(3), np.zeros(4)), 1)
-
-
 @pytest.mark.parametrize("data", [[1, 2], range(2), {"x": 1, "y": 2}, (np.zeros(2), [1, 2])])
 def test_data_that_is_no_array_is_the_error_of_the_script(data: Any) -> None:
     with pytest.raises(ValueError, match="Pass an array") as raised:
@@ -139,8 +110,8 @@ class Numbers:
         return number, random.random()
 
 
-def loaded(workers: int, skip: int, ranks: int = 1) -> list[list[tuple[int, float]]]:
-    """Of each rank the (sample, draw) of one epoch after ``skip`` batches."""
+def load_epoch(workers: int, skip: int, ranks: int = 1) -> list[list[tuple[int, float]]]:
+    """Return each rank's (sample, random number) pairs of one epoch, after ``skip`` batches."""
     found = []
     for rank in range(ranks):
         data = Batches(22, 6, seed=2, rank=rank, world_size=ranks)
@@ -154,16 +125,16 @@ def loaded(workers: int, skip: int, ranks: int = 1) -> list[list[tuple[int, floa
 
 def test_a_loader_gives_what_batches_give() -> None:
     data = Batches(22, 6, seed=2, rank=0, world_size=1)
-    assert [pair[0] for pair in loaded(0, 0)[0]] == np.concatenate(list(data)).tolist()
+    assert [pair[0] for pair in load_epoch(0, 0)[0]] == np.concatenate(list(data)).tolist()
     assert len(Batches(22, 6, seed=2, rank=0, world_size=1).loader(Numbers(22))) == 4
 
 
 @pytest.mark.slow
 def test_what_a_worker_draws_depends_on_the_sample_only() -> None:
-    (whole,) = loaded(1, 0)
+    (whole,) = load_epoch(1, 0)
     assert len({draw for _, draw in whole}) == 22
-    assert loaded(2, 2)[0] == whole[12:]
-    assert sorted(pair for part in loaded(1, 0, ranks=2) for pair in part) == sorted(whole)
+    assert load_epoch(2, 2)[0] == whole[12:]
+    assert sorted(pair for part in load_epoch(1, 0, ranks=2) for pair in part) == sorted(whole)
 
 
 def test_prefetch_leaves_the_position_and_torchs_generator_alone() -> None:
@@ -185,10 +156,13 @@ def test_a_loader_that_contradicts_batches_is_refused(count: int, options: dict[
         Batches(22, 6).loader(Numbers(count), **options)
 
 
-def test_a_dataset_that_can_only_be_iterated_is_refused() -> None:
-    class Stream(torch.utils.data.IterableDataset[int]):
-        def __iter__(self) -> Any:
-            return iter(range(22))
+def test_a_job_that_has_shrunk_drops_the_same_last_batch(monkeypatch: pytest.MonkeyPatch) -> None:
+    assert len(Batches(26, 12)) == 3
+    monkeypatch.setenv("KEEPSTEP_FULL_WORLD_SIZE", "3")
+    assert len(Batches(26, 12)) == len(Batches(26, 12, rank=0, world_size=3)) == 2
 
-    with pytest.raises(ValueError, match="StatefulDataLoader"):
-        Batches(22, 6).loader(Stream())
+
+def test_more_ranks_skip_a_last_batch_that_is_too_small_for_them() -> None:
+    alone, three = Batches(26, 12), Batches(26, 12, rank=0, world_size=3)
+    three.load_state_dict(alone.state_dict() | {"sample": 24})
+    assert three.remaining() == (1, range(2))

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from keepstep.common.save_intervals import FailureRisk, SaveCost, choose_checkpoint_interval, choose_interval
-from keepstep.snapshot.writing.interval import SnapshotInterval, is_decision_step
+from keepstep.snapshot.writing.interval import SnapshotInterval
 
 HOUR, MONTH = 3600.0, 30 * 86_400.0
 YOUNG, OLD = FailureRisk(nodes=1, quiet_s=30.0), FailureRisk(nodes=1, quiet_s=MONTH)
@@ -43,8 +43,6 @@ def train(interval: SnapshotInterval, steps: int, stall_s: float, slow_steps: tu
     left: list[float] = []
     for step in range(1, steps + 1):
         interval.observe_step(left.pop(0) if left else 1.0, has_snapshot_work=bool(left), has_pin=False)
-        if interval.auto and is_decision_step(step):
-            interval.every = interval.decide()
         if step % interval.every == 0 and not left:
             interval.begin_save(is_checkpoint=False).stall_s += stall_s
             left = [slow_steps[0] + stall_s, *slow_steps[1:]]
@@ -63,13 +61,3 @@ def test_an_evaluation_after_each_snapshot_is_not_its_cost() -> None:
 
 def test_the_share_of_lost_time_follows_the_interval() -> None:
     assert train(SnapshotInterval(10, YOUNG), 1000, stall_s=0.01).lost_share == pytest.approx(0.001, rel=0.01)
-
-
-@pytest.mark.parametrize(("steps", "every"), [(4, 1), (64, 8), (100_000, 256)])
-def test_the_automatic_interval_grows_with_the_age_of_the_job(steps: int, every: int) -> None:
-    assert train(SnapshotInterval(None, YOUNG), steps, stall_s=0.01).every == every
-
-
-def test_decisions_get_rarer_but_never_end() -> None:
-    assert [step for step in range(7, 33) if is_decision_step(step)] == [7, 8, 10, 12, 14, 16, 20, 24, 28, 32]
-    assert is_decision_step(10**6 * 1024)

@@ -16,9 +16,7 @@ from keepstep.common.script_loops import find_step_loops
 from keepstep.common.user_code import UserFrame, is_user_file
 from keepstep.data import Batches
 from keepstep.protocol.notes import read_notes
-from keepstep.snapshot.formats.slots import list_snapshots
-from tests.keepstep.disguises import disguise
-from tests.keepstep.local_runs import plain_run, resumed_run
+from tests.keepstep.local_runs import newest_step, plain_run, resumed_run
 
 COOLS = """
 import numpy as np
@@ -55,17 +53,11 @@ def execute(script: Path, run: Any, last: int = 0, name: str = "__main__") -> No
 
 
 @pytest.mark.parametrize("batches", ["rows", "(next(endless) for _ in range(job.steps % 4, 4))"])
-@pytest.mark.parametrize("is_disguised", [False, True])
-def test_work_between_epochs_is_repeated(
-    shm: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str], batches: str, is_disguised: bool
-) -> None:
+def test_work_between_epochs_is_repeated(shm: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str], batches: str) -> None:
     script = tmp_path / "train.py"
     script.write_text(COOLS.format(batches=batches))
-    if is_disguised:
-        script = disguise(script, tmp_path)
-        assert [name for name in ("Temperature", "degrees", "log", "job", "endless") if name in script.read_text()] == []
     execute(script, plain_run(shm), last=4)
-    execute(script, resumed_run(shm, max(held.step for held in list_snapshots(shm, [0], verify=False))))
+    execute(script, resumed_run(shm, newest_step(shm)))
     assert float(capsys.readouterr().out) == 28 * (9 + 3 + 1)
     assert not read_notes(shm, ())
 

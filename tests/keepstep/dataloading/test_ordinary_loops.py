@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
-from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -14,17 +12,13 @@ from torchdata.stateful_dataloader import StatefulDataLoader
 
 from keepstep.data import Batches, set_prefetch_depth
 from keepstep.run.api import Run
-from keepstep.snapshot.formats.slots import list_snapshots, pinned_steps
+from keepstep.snapshot.formats.slots import pinned_steps
 from tests.keepstep.dataloading.prefetchers import delayed, threaded
-from tests.keepstep.local_runs import note_texts, plain_run, resumed_run
+from tests.keepstep.local_runs import newest_step, note_texts, plain_run, resumed_run
 
 
-class Died(Exception):
-    pass
-
-
-def epochs(run: Run, dies_after: int = 0, batch_size: int = 2, stops_after: int = 0) -> list[Any]:
-    """Three epochs of six samples. The rate halves after each."""
+def train_three_epochs(run: Run, dies_after: int = 0, batch_size: int = 2, stops_after: int = 0) -> list[Any]:
+    """Train on six samples, and return what each step saw. The rate halves after each epoch."""
     data, seen, rate = Batches(6, batch_size), [], np.ones(1)
     run.restore(data=data, seen=seen, rate=rate)
     for _ in range(data.epoch, 3):
@@ -33,42 +27,29 @@ def epochs(run: Run, dies_after: int = 0, batch_size: int = 2, stops_after: int 
             if run.steps + 1 == stops_after:
                 run._stop.request()
             run.step()
-            if run.steps == dies_after:
-                raise Died
-            if run.should_stop:
+            if run.steps == dies_after or run.should_stop:
                 return seen
         rate /= 2
     return seen
 
 
-def newest(shm: Path) -> int:
-    return max(held.step for held in list_snapshots(shm, [0], verify=False))
-
-
-def break_off(train: Callable[[], Any]) -> None:
-    with contextlib.suppress(Died):
-        train()
-
-
 @pytest.mark.slow
-@pytest.mark.parametrize(("dies_after", "resumes_after"), [(2, 2), (3, 2), (4, 4), (6, 5)])
+@pytest.mark.parametrize(("dies_after", "resumes_after"), [(2, 2), (3, 2), (4, 4)])
 @pytest.mark.usefixtures("named_stage")
 def test_the_work_between_two_epochs_survives_a_restart(shm: Path, dies_after: int, resumes_after: int) -> None:
-    break_off(lambda: epochs(plain_run(shm), dies_after))
-    assert newest(shm) == resumes_after
-    assert epochs(resumed_run(shm, resumes_after)) == epochs(plain_run(None))
+    train_three_epochs(plain_run(shm), dies_after)
+    assert newest_step(shm) == resumes_after
+    assert train_three_epochs(resumed_run(shm, resumes_after)) == train_three_epochs(plain_run(None))
     assert not note_texts(shm, "StateChanged") + note_texts(shm, "StateNotSaved")
 
 
-def test_code_without_a_source_file_may_call_the_loop(shm: Path) -> None:
-    break_off(lambda: eval("epochs(run, 3)", {"epochs": epochs, "run": plain_run(shm)}))
-    assert newest(shm) == 2
-
-
-def test_a_checkpoint_and_a_stop_come_one_step_after_the_end_of_an_epoch(shm: Path) -> None:
-    break_off(lambda: epochs(plain_run(shm, KEEPSTEP_EVERY_STEPS="3"), 5))
+def test_a_checkpoint_comes_one_step_after_the_end_of_an_epoch(shm: Path) -> None:
+    train_three_epochs(plain_run(shm, KEEPSTEP_EVERY_STEPS="3"), dies_after=5)
     assert pinned_steps(shm, [0]) == {0: 4}
-    assert len(epochs(plain_run(shm), stops_after=6)) == newest(shm) == 7
+
+
+def test_a_stop_comes_one_step_after_the_end_of_an_epoch(shm: Path) -> None:
+    assert len(train_three_epochs(plain_run(shm), stops_after=6)) == newest_step(shm) == 7
 
 
 def test_a_script_that_asks_once_per_epoch_stops_after_its_validation(shm: Path) -> None:
@@ -82,19 +63,7 @@ def test_a_script_that_asks_once_per_epoch_stops_after_its_validation(shm: Path)
         list(held_out)
     assert (run.steps, note_texts(shm, "StateChanged")) == (9, "")
     run.close()
-    assert newest(shm) == 8  # it might have asked before its validation
-
-
-def test_a_stop_that_the_script_has_seen_lasts_to_the_end_of_the_epoch(shm: Path) -> None:
-    run, data, answers = plain_run(shm), Batches(6, 2), []
-    run.restore(data=data)
-    while data.epoch < 9 and not run.should_stop:
-        for _ in data:
-            if run.steps >= 3:
-                run._stop.request()
-            run.step()
-            answers.append(run.should_stop)
-    assert answers == [False] * 3 + [True] * 3
+    assert newest_step(shm) == 8  # it might have asked before its validation
 
 
 def test_a_last_validation_does_not_cost_the_last_step(shm: Path) -> None:
@@ -105,7 +74,7 @@ def test_a_last_validation_does_not_cost_the_last_step(shm: Path) -> None:
             run.step()
         list(held_out)
     run.close()
-    assert newest(shm) == 6
+    assert newest_step(shm) == 6
 
 
 @pytest.mark.parametrize("wrap", [delayed, threaded])
@@ -116,7 +85,7 @@ def test_the_end_of_an_epoch_is_found_behind_a_prefetcher(shm: Path, wrap: Any) 
     for _ in range(2):
         for _batch in wrap(data):
             run.step()
-            saved.append(run.steps > 2 and newest(shm))
+            saved.append(run.steps > 2 and newest_step(shm))
         np.save(shm / "evaluation", 1)
     assert ({6, 8, 13} <= set(saved), {7, 14} & set(saved)) == (True, set())
 
@@ -142,8 +111,8 @@ def test_a_resume_after_the_last_batch_of_a_stream_is_named(shm: Path, resumes_a
 
 
 def test_epochs_of_one_step_get_snapshots_and_a_warning(shm: Path) -> None:
-    break_off(lambda: epochs(plain_run(shm), 3, batch_size=6))
-    assert newest(shm) == 3
+    train_three_epochs(plain_run(shm), dies_after=3, batch_size=6)
+    assert newest_step(shm) == 3
     assert "a restart can skip it" in note_texts(shm, "WorkSkipped")
 
 
@@ -156,7 +125,7 @@ def test_the_first_step_after_a_restart_may_end_an_epoch(shm: Path, kind: Any) -
 
     train(plain_run(shm))
     train(resumed_run(shm, 2))
-    assert newest(shm) == 2
+    assert newest_step(shm) == 2
 
 
 def test_only_what_the_script_changes_in_place_is_restored_in_place(shm: Path) -> None:

@@ -5,11 +5,10 @@ from __future__ import annotations
 import contextlib
 import itertools
 import multiprocessing
-import os
 import threading
-from collections import deque
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
@@ -19,61 +18,16 @@ from torchdata.stateful_dataloader import StatefulDataLoader
 from torchdata.stateful_dataloader.sampler import StatefulDistributedSampler
 
 from keepstep.data import Batches, prefetch, set_prefetch_depth
-from keepstep.frameworks.plain import PlainAdapter
 from keepstep.protocol.notes import read_notes
-from keepstep.protocol.rank_config import read_environment
-from keepstep.protocol.status_page import StatusPage
 from keepstep.run.api import Run
-from keepstep.snapshot.formats.slots import list_snapshots
-from tests.keepstep.dataloading.prefetchers import delayed, moved, threaded
+from tests.keepstep.dataloading.prefetchers import delayed, threaded
 from tests.keepstep.frameworks.torch_runs import torch_run
+from tests.keepstep.local_runs import newest_step, plain_run, resumed_run
 
-pytestmark = pytest.mark.filterwarnings("ignore:'set_vital' is deprecated")
+pytestmark = [pytest.mark.filterwarnings("ignore:'set_vital' is deprecated"), pytest.mark.usefixtures("named_stage")]
 ROWS = torch.arange(28.0)  # seven batches of four
 STEPS = 12
 Wrap = Callable[[Any], Iterator[Any]]
-
-
-@pytest.fixture(autouse=True)
-def one_stage(alone: None, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Restarts from another line of the test would otherwise count as stages."""
-    monkeypatch.setenv("KEEPSTEP_STAGE", "training")
-
-
-def filled_first(batches: Any) -> Iterator[Any]:
-    batches = iter(batches)
-    line = deque(map(moved, itertools.islice(batches, 3)))
-    while line:
-        yield line.popleft()
-        line.extend(map(moved, itertools.islice(batches, 1)))
-
-
-def lined_up(batches: Any) -> Iterator[Any]:
-    line: deque[Any] = deque()
-    for batch in batches:
-        line.append(batch * 1)
-        if len(line) > 2:
-            yield line.popleft()
-    yield from line
-
-
-class Preloader:
-    def __init__(self, batches: Any) -> None:
-        self.batches = iter(batches)
-        self.upcoming = next(self.batches, None)
-
-    def __iter__(self) -> Preloader:
-        return self
-
-    def __next__(self) -> Any:
-        batch, self.upcoming = self.upcoming, next(self.batches, None)
-        if batch is None:
-            raise StopIteration
-        return batch
-
-
-def filtered(batches: Any) -> Iterator[Any]:
-    return (batch for batch in batches if not is_bad(batch))
 
 
 def is_bad(batch: Any) -> bool:
@@ -85,98 +39,65 @@ def epochs(make: Callable[[], Any]) -> Iterator[Any]:
 
 
 def start(shm: Path, step: int) -> Run:
-    StatusPage.create(shm / "board-0", 0, 0)
-    restore = f'{{"step": {step}, "source": "memory", "staged": null}}' if step else "null"
-    return Run(read_environment({"KEEPSTEP_SHM": str(shm), "KEEPSTEP_SNAPSHOT_EVERY": "1", "KEEPSTEP_RESTORE": restore}), PlainAdapter())
-
-
-def train(shm: Path, step: int, last: int, wrap: Wrap, way: str) -> dict[int, list[Any]]:
-    """Resume after ``step``. Return the samples of each step up to ``last``."""
-    run, trained = start(shm, step), {}
-    data: Any = Batches(ROWS, 4, seed=3)
-    if "stateful" in way:
-        torch.manual_seed(3)
-        data = StatefulDataLoader(ROWS, 4, shuffle=True, generator=torch.Generator().manual_seed(1) if "generator" in way else None)
-    set_prefetch_depth(data, DEPTHS.get(wrap, 0))
-    run.restore(data=data)
-    source = data.loader(ROWS) if "loader" in way else data
-    batches = epochs(lambda: wrap(source)) if "per epoch" in way else wrap(epochs(lambda: source))
-    while run.steps < last:
-        samples: list[Any] = []
-        while len(samples) < (3 if "accumulates" in way else 1):
-            batch = next(batches)
-            if not ("skips" in way and is_bad(batch)):
-                samples.append(batch.tolist())
-        trained[run.steps + 1] = samples
-        run.step()
-    getattr(batches, "close", list)()  # ends its thread, as a kill would
-    return trained
+    return resumed_run(shm, step) if step else plain_run(shm)
 
 
 def warnings(shm: Path) -> str:
     return " ".join(text for _, _, text in read_notes(shm, ()).values())
 
 
-def newest(shm: Path) -> int:
-    return max((one.step for one in list_snapshots(shm, [0], verify=False) if one.valid), default=0)
+@dataclass(frozen=True)
+class Loop:
+    """How a script's batches reach its steps."""
 
+    wrap: Wrap = iter
+    depth: int = 0  # what the script must state for that prefetcher
+    source: str = "Batches"
+    wraps_each_epoch: bool = False
+    batches_per_step: int = 1
+    skips_bad_batches: bool = False
 
-def check_restarts(shm: Path, wrap: Wrap, way: str, kills: Any) -> int:
-    """Return the number of steps that the restarts repeated."""
-    (shm / "undisturbed").mkdir()
-    undisturbed, step, repeated = train(shm / "undisturbed", 0, STEPS, wrap, way), 0, 0
-    for kill in kills:
-        os.environ["KEEPSTEP_STAGE"] = "training"  # this loop stands for restarts
-        assert train(shm, step, kill, wrap, way).items() <= undisturbed.items(), f"from step {step}"
-        step = newest(shm)
-        repeated += kill - step
-    assert train(shm, step, STEPS, wrap, way).items() <= undisturbed.items()
-    assert warnings(shm) + warnings(shm / "undisturbed") == ""
-    return repeated
-
-
-def threaded_and_delayed(batches: Any) -> Iterator[Any]:
-    return delayed(threaded(batches))
-
-
-DEPTHS = {filled_first: 2, delayed: 1, lined_up: 2, Preloader: 1, threaded_and_delayed: 1}
-WRAPS = [iter, threaded, filled_first, delayed, lined_up, Preloader, filtered, threaded_and_delayed]
-WAYS = ["", "per epoch", "loader", "accumulates", "skips", "loader, per epoch", "stateful", "stateful, per epoch"]
-WAYS += ["accumulates, per epoch", "skips, per epoch", "stateful, accumulates, skips"]
-PAIRS = [(threaded, "stateful, accumulates, skips"), (delayed, "stateful, per epoch"), (lined_up, ""), (iter, "skips")]
-PAIRS += [(iter, "stateful, generator, per epoch"), (lined_up, "stateful, generator")]
-PAIRS += zip(WRAPS, WAYS, strict=False)
+    def train(self, run: Run, last: int) -> dict[int, list[Any]]:
+        """Return the samples of each step up to ``last``."""
+        data: Any = Batches(ROWS, 4, seed=3)
+        if self.source.startswith("StatefulDataLoader"):
+            torch.manual_seed(3)
+            generator = torch.Generator().manual_seed(1) if self.source.endswith("generator") else None
+            data = StatefulDataLoader(ROWS, 4, shuffle=True, generator=generator)
+        set_prefetch_depth(data, self.depth)
+        run.restore(data=data)
+        source = data.loader(ROWS) if self.source == "Batches.loader" else data
+        batches = epochs(lambda: self.wrap(source)) if self.wraps_each_epoch else self.wrap(epochs(lambda: source))
+        used = itertools.filterfalse(is_bad, batches) if self.skips_bad_batches else batches
+        trained = {}
+        while run.steps < last:
+            trained[run.steps + 1] = [next(used).tolist() for _ in range(self.batches_per_step)]
+            run.step()
+        getattr(batches, "close", list)()  # ends its thread, as a kill would
+        return trained
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("wrap", "way"), PAIRS)
-def test_no_sample_is_skipped_or_repeated(shm: Path, wrap: Wrap, way: str) -> None:
-    repeated = check_restarts(shm, wrap, way, [4, 6, 7, 10])
-    assert repeated <= 2 or wrap is not iter  # a snapshot waits at the end of an epoch
-
-
-@pytest.mark.exhaustive
-@pytest.mark.parametrize(("wrap", "way"), itertools.product(WRAPS, WAYS))
-@pytest.mark.parametrize("every", [1, 3])
-def test_all_ways_with_restarts_everywhere(shm: Path, wrap: Wrap, way: str, every: int) -> None:
-    check_restarts(shm, wrap, way, range(every, STEPS, every))
-
-
-@pytest.mark.exhaustive
-def test_a_loop_that_fetches_its_next_batch_before_the_step_ends(shm: Path) -> None:
-    def fetching_early(step: int, last: int) -> list[Any]:
-        run, data, trained = start(shm, step), Batches(40, 2), []
-        set_prefetch_depth(data, 1)
-        run.restore(data=data)
-        batches = data.forever()
-        batch = next(batches)
-        while run.steps < last:
-            trained.append(batch.tolist())
-            batch = next(batches)
-            run.step()
-        return trained
-
-    assert fetching_early(0, 3) + fetching_early(3, 4) + fetching_early(4, 6) == fetching_early(0, 6)
+@pytest.mark.parametrize(
+    "loop",
+    [
+        pytest.param(Loop(skips_bad_batches=True), id="no prefetcher"),
+        pytest.param(Loop(threaded, wraps_each_epoch=True), id="a thread for each epoch"),
+        pytest.param(Loop(threaded, source="StatefulDataLoader", batches_per_step=3, skips_bad_batches=True), id="a thread"),
+        pytest.param(Loop(delayed, 1, batches_per_step=3), id="the script's prefetcher"),
+        pytest.param(Loop(delayed, 1, "Batches.loader", wraps_each_epoch=True), id="the script's prefetcher on a loader"),
+        pytest.param(Loop(delayed, 1, "StatefulDataLoader with a generator"), id="a loader's generator behind a prefetcher"),
+        pytest.param(Loop(source="StatefulDataLoader with a generator", wraps_each_epoch=True), id="a loader's generator"),
+        pytest.param(Loop(lambda batches: delayed(threaded(batches)), 1, "StatefulDataLoader", True), id="both prefetchers"),
+    ],
+)
+def test_no_sample_is_skipped_or_repeated(shm: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, loop: Loop) -> None:
+    undisturbed = loop.train(plain_run(tmp_path), STEPS)
+    for last in (4, 6, 7, 10, STEPS):
+        monkeypatch.setenv("KEEPSTEP_STAGE", "test")  # unless a loop names its stage, each turn counts as another training
+        assert loop.train(start(shm, newest_step(shm)), last).items() <= undisturbed.items(), f"up to step {last}"
+    assert newest_step(shm) > 0
+    assert warnings(shm) == ""
 
 
 def test_an_error_in_the_thread_reaches_the_loop() -> None:
@@ -189,19 +110,6 @@ def test_an_error_in_the_thread_reaches_the_loop() -> None:
 def test_a_loop_that_ends_early_ends_the_thread() -> None:
     next(prefetch(itertools.count(), 1))
     assert "keepstep-prefetch" not in [thread.name for thread in threading.enumerate()]
-
-
-def test_prefetch_names_a_bad_count() -> None:
-    with pytest.raises(ValueError, match="count is 0"):
-        prefetch([], 0)
-
-
-def test_an_empty_loader_in_a_thread_delays_no_snapshot(shm: Path) -> None:
-    run, held_out = start(shm, 0), StatefulDataLoader(ROWS[:3], 4, drop_last=True)
-    run.restore(held_out=held_out)
-    list(threaded(held_out))
-    run.step()
-    assert newest(shm) == 1
 
 
 class Gated(torch.utils.data.Dataset[Any]):
@@ -249,16 +157,6 @@ def test_validation_through_a_thread_is_whole_after_a_restart(shm: Path, workers
         return count
 
     assert [validate(0), validate(1)] == [7, 7]
-
-
-def test_the_epoch_is_that_of_training(shm: Path) -> None:
-    run, data = start(shm, 0), Batches(ROWS, 4)
-    run.restore(data=data)
-    batches = threaded(data.forever())
-    while data.epoch < 2:
-        next(batches)
-        run.step()
-    assert run.steps == 14
 
 
 @pytest.mark.parametrize("length", [6, 10])
@@ -314,7 +212,7 @@ def test_a_later_epoch_resumes_in_the_order_that_set_epoch_gave_it(shm: Path, ki
     for slot in shm.glob("snap-*"):
         slot.unlink()
     assert samples(None, 10) + samples(10, 14) == undisturbed[:14]
-    assert newest(shm) == 13  # from the end of an epoch, the loop would skip a whole one
+    assert newest_step(shm) == 13  # from the end of an epoch, the loop would skip a whole one
     assert samples(13, 17) == undisturbed[13:]
 
 

@@ -63,26 +63,6 @@ def stages():
         expect(f"stage{number}", net.state_dict())
 
 
-def lightning():
-    import lightning as L
-
-    class Module(L.LightningModule):
-        def __init__(self):
-            super().__init__()
-            self.net = network()
-
-        def training_step(self, batch):
-            return self.net(batch).square().mean()
-
-        def configure_optimizers(self):
-            return torch.optim.AdamW(self.parameters(), 0.1)
-
-    options = {"accelerator": "cpu", "devices": 2, "logger": False, "enable_checkpointing": False}
-    trainer = L.Trainer(max_steps=3, callbacks=[keepstep.lightning.KeepStep()], **options)
-    trainer.fit(module := Module(), torch.utils.data.DataLoader(torch.arange(120.0).sin().view(24, 5), batch_size=4))
-    expect("model", module.state_dict())
-
-
 def transformers():
     from transformers import GPT2Config, GPT2LMHeadModel, Trainer, TrainingArguments
 

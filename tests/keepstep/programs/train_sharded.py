@@ -1,7 +1,7 @@
 """A training whose state is sharded.
 
 ARGS: steps, and ``fsdp`` (fully_shard, uneven shards), ``zero`` (ZeroRedundancyOptimizer under DDP) or ``plain`` (the same model, whole);
-then words: ``elastic``, ``drift`` (a part that differs between the ranks), ``window`` (the optimizer takes every second step).
+then words: ``elastic``, ``drift`` (a part that differs between the ranks).
 Prints ``restored=N found=<hash>`` and, after each step, ``step=N state=<hash> samples=[...]``; a
 hash is that of gathered weights and optimizer state. ``draws`` shows what the rank's random generators give after the restore.
 """
@@ -80,9 +80,8 @@ batches = data.forever()
 while run.steps < int(STEPS):
     samples = next(batches)
     (model(inputs[samples]) - targets[samples]).square().mean().backward()
-    if "window" not in WORDS or run.steps % 2:
-        optimizer.step()
-        scheduler.step()
-        optimizer.zero_grad()
+    optimizer.step()
+    scheduler.step()
+    optimizer.zero_grad()
     run.step()
     print(f"step={run.steps} state={gathered()} samples={samples.tolist()}", flush=True)

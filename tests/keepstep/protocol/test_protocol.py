@@ -12,8 +12,10 @@ import pytest
 
 from keepstep.launcher.launcher import launcher_arguments
 from keepstep.protocol import VERSION, describe_version_mismatch
-from keepstep.protocol.messages import MESSAGE_BYTES, Kill, LauncherOrder, LauncherReport, Ready, StartRank, decode_message, encode_message
-from keepstep.protocol.rank_config import RankConfig, RankPosition, RestoreConfig, TrialConfig, read_environment
+from keepstep.protocol.messages import MESSAGE_BYTES, LauncherOrder, Ready, StartRank, decode_message, encode_message
+from keepstep.protocol.notes import leave_note, read_notes
+from keepstep.protocol.rank_config import BadEnvironment, RankConfig, RankPosition, RestoreConfig, TrialConfig, read_environment
+from keepstep.protocol.reasons import EventReason
 from tests.workers.local_ranks import Ranked
 from workers.preparation.runtime import NODE_RUNTIME
 from workers.system.processes import clean_up_group
@@ -32,11 +34,6 @@ def test_every_field_of_a_rank_config_survives_the_trip() -> None:
     )  # fmt: skip
     read = read_environment(config.variables())
     assert replace(read, trial=replace(read.trial, pauses=tuple(read.trial.pauses))) == config  # JSON has no tuples
-
-
-def test_a_message_of_another_kind_is_refused() -> None:
-    with pytest.raises(ValueError, match="expected the message LauncherReport, but got Kill"):
-        decode_message(encode_message(Kill(1)), LauncherReport)
 
 
 def test_a_launcher_refuses_the_config_of_another_version(tmp_path: Path) -> None:
@@ -69,3 +66,30 @@ def test_a_launcher_of_another_version_fails_the_start(tmp_path: Path) -> None:
         f"KeepStep on the node speaks protocol version {VERSION}, but KeepStep in the job's Python speaks version 999, "
         "so no rank can start. Install the same version of keepstep in both"
     )
+
+
+@pytest.mark.parametrize(
+    ("variables", "words"),
+    [
+        ({"RANK": "x"}, "RANK is 'x', but must be a whole number"),
+        ({"RANK": "2", "WORLD_SIZE": "2"}, "RANK is 2, but must be below WORLD_SIZE, which is 2"),
+        ({"KEEPSTEP_SHM": "/dev/shm/x", "KEEPSTEP_EVERY_STEPS": "-1"}, "KEEPSTEP_EVERY_STEPS is '-1'"),
+        ({"KEEPSTEP_RESTORE": "{}"}, "KEEPSTEP_RESTORE is '{}'"),
+    ],
+)
+def test_bad_environment_is_named(variables: dict[str, str], words: str) -> None:
+    with pytest.raises(BadEnvironment) as refused:
+        read_environment(variables)
+    assert words in str(refused.value)
+
+
+def test_torchruns_variables_place_a_rank_without_keepstep() -> None:
+    found = read_environment({"RANK": "3", "WORLD_SIZE": "4", "LOCAL_RANK": "1", "LOCAL_WORLD_SIZE": "2"})
+    assert (found.position.rank, found.position.world_size, found.position.local_rank, found.shm) == (3, 4, 1, None)
+
+
+def test_only_the_first_note_with_a_key_counts(shm: Path) -> None:
+    for rank, key, text in ((1, "2", "first"), (0, "2", "second"), (0, "a name / with ünusual letters", "third")):
+        leave_note(shm, rank, EventReason.SNAPSHOTS_DEGRADED, key, text)
+    assert sorted(read_notes(shm, frozenset()).values()) == [(0, "SnapshotsDegraded", "third"), (1, "SnapshotsDegraded", "first")]
+    assert len(list(shm.iterdir())) == 2

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import random
 from typing import Any
 
 import numpy as np
@@ -12,7 +13,6 @@ from keepstep.frameworks.plain import PlainAdapter
 from keepstep.snapshot.formats.checkpoint_format import SavedTree, allows_elastic
 from keepstep.state import elastic
 from keepstep.state.rank_local import RankLocalState
-from keepstep.state.shards import SCATTERED, list_boxes, make_sharded_node
 from keepstep.state.tree import StateError, flatten_tree
 
 
@@ -50,13 +50,6 @@ def test_differing_values_are_refused_by_their_path(a: Any, b: Any, path: str) -
         adapt([saved({"state": a}), saved({"state": b})], 0, [])
 
 
-def test_unexpected_state_is_refused() -> None:
-    with pytest.raises(StateError, match="state at extra cannot be used"):
-        adapt([saved({}, extra=1)], 0, [])
-    with pytest.raises(StateError, match="middle of an accumulation window, whose gradients belong to 1 ranks"):
-        adapt([saved({}, window={"gradients": {}, "unsynced": ["model"]})], 0, [])
-
-
 # The keys in stored checkpoints, in their order.
 SAVED = {
     "parts": {"data": 3},
@@ -77,31 +70,9 @@ def test_own_state_keeps_its_saved_form() -> None:
     assert list(own.tree().items()) == [*SAVED.items(), ("later", 1)]
 
 
-def test_missing_fields_are_empty_and_empty_ones_are_not_saved() -> None:
-    assert RankLocalState.from_tree({"parts": {}, "random": {}}) == RankLocalState()
-    assert RankLocalState().tree() == {"parts": {}, "random": {}}
-
-
 def test_a_resize_copies_or_drops_every_other_field() -> None:
     own, _ = adapt([RankLocalState.from_tree(SAVED | {"window": {}})] * 2, 2, [])
     assert own.tree() == {key: SAVED[key] for key in ("parts", "random", "requires_grad", "attached")}
-
-
-def test_shards_are_put_together_and_scattered_values_collected() -> None:
-    owns = [
-        saved(
-            {"model": {"w": make_sharded_node((4,), ["S(0)"], (2 * rank,), np.full(2, rank))}, "zero": {SCATTERED: {5 - rank: {"m": rank}}}}
-        )
-        for rank in range(2)
-    ]
-    found = adapt(owns, 0, [])[0].parts
-    assert [box.offset for box in list_boxes(found["model"]["w"])] == [(0,), (2,)]
-    assert found["zero"] == {SCATTERED: {4: {"m": 1}, 5: {"m": 0}}}
-
-
-def test_broadcast_buffers_come_from_rank_0() -> None:
-    owns = [saved({"model": {"mean": rank}}, lead=["model"]) for rank in range(2)]
-    assert adapt(owns, 1, [])[0].parts == {"model": {"mean": 0}}
 
 
 @pytest.mark.parametrize(
@@ -120,8 +91,6 @@ def test_a_named_generator_of_one_rank_stays_the_same_on_all_for_it_may_order_th
 
 
 def test_derived_generators_depend_on_the_saved_state_and_the_rank() -> None:
-    import random
-
     def drawn(seed: int, rank: int) -> tuple[float, ...]:
         random.seed(seed)
         np.random.seed(seed)

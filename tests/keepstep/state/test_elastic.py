@@ -5,29 +5,19 @@ from __future__ import annotations
 import json
 from contextlib import closing
 from pathlib import Path
-from typing import Any
 
 import pytest
 
 from keepstep.protocol.notes import read_notes
 from keepstep.protocol.reasons import EventReason
 from keepstep.protocol.status_page import StatusPage
-from keepstep.snapshot.formats.slots import list_snapshots
-from tests.keepstep.local_runs import store_checkpoint
+from tests.keepstep.local_runs import staged, store_checkpoint
 from tests.keepstep.warm import Warm
 from tests.workers.replication.ports import listening
 from workers.checkpoint.catalog import stage_checkpoint
 from workers.replication.resize_shares import PieceRelay
 
 pytestmark = pytest.mark.slow
-
-
-def staged(shm: Path, url: str, ranks: int) -> tuple[Path, dict[str, Any]]:
-    """Stage the checkpoint in a node's memory for this many ranks."""
-    folder = shm / f"for-{ranks}"
-    folder.mkdir()
-    assert stage_checkpoint(url, folder, "staged", list(range(ranks)), ranks) is None
-    return folder, {"step": 3, "source": "storage", "staged": "staged"}
 
 
 def samples(outputs: list[dict[str, str]], step: int) -> list[int]:
@@ -47,7 +37,7 @@ def test_two_ranks_resume_as_two_one_and_three(warm: Warm, shm: Path, tmp_path: 
 
     url = store_checkpoint(shm, tmp_path, 3, 2)
     for ranks in (1, 3):
-        folder, restore = staged(shm, url, ranks)
+        folder, restore = staged(shm, url, 3, ranks)
         if ranks == 3:  # another node keeps one of the old ranks
             (shm / "other" / "staged").mkdir(parents=True)
             (folder / "staged" / "snap-1-0").rename(shm / "other" / "staged" / "snap-1-0")
@@ -72,10 +62,10 @@ DERIVED = {1: "", 3: " New random seeds for ranks from 2 on: draw, python, torch
 def test_a_whole_model_is_cut_and_shards_become_whole(warm: Warm, shm: Path, tmp_path: Path) -> None:
     """One rank without sharding to two with it, and back."""
     (first,) = warm.run(shm, 1, "train_sharded.py 3 plain elastic", [0])
-    folder, restore = staged(shm, store_checkpoint(shm, tmp_path / "whole", 3, 1), 2)
+    folder, restore = staged(shm, store_checkpoint(shm, tmp_path / "whole", 3, 1), 3, 2)
     cut = warm.run(folder, 2, "train_sharded.py 4 fsdp elastic", [0, 0], restore)
     assert cut[0]["restored=3"] == "found=" + first["step=3"].split()[0].removeprefix("state=")
-    folder, restore = staged(shm, store_checkpoint(folder, tmp_path / "cut", 4, 2), 1)
+    folder, restore = staged(shm, store_checkpoint(folder, tmp_path / "cut", 4, 2), 4, 1)
     (last,) = warm.run(folder, 1, "train_sharded.py 4 plain elastic", [0], restore)
     assert last["restored=4"] == "found=" + cut[0]["step=4"].split()[0].removeprefix("state=")
 
@@ -88,7 +78,7 @@ def test_without_consent_or_with_a_part_of_its_own_it_is_refused(warm: Warm, shm
     assert str(stage_checkpoint(url, shm, "staged", [0, 1, 2], 3)) == words
 
     warm.run(shm, 2, "train_sharded.py 3 zero elastic drift", [0, 0])
-    folder, restore = staged(shm, store_checkpoint(shm, tmp_path / "agreed", 3, 2), 1)
+    folder, restore = staged(shm, store_checkpoint(shm, tmp_path / "agreed", 3, 2), 3, 1)
     for words, message in (
         (
             "drift",
@@ -100,23 +90,8 @@ def test_without_consent_or_with_a_part_of_its_own_it_is_refused(warm: Warm, shm
         assert message in warm.text(0)
 
 
-@pytest.mark.exhaustive
-def test_a_snapshot_of_shards_waits_for_the_update(warm: Warm, shm: Path) -> None:
-    warm.run(shm, 2, "train_sharded.py 5 fsdp elastic window", [0, 0])
-    steps = {header.step for header in list_snapshots(shm, [0, 1], verify=False)}
-    assert steps - {2, 5} == {4}  # step 2 may still be there, and the end of the script saves step 5
-
-
-@pytest.mark.exhaustive
-def test_an_infinite_metric_does_not_block_another_number_of_ranks(warm: Warm, shm: Path, tmp_path: Path) -> None:
-    warm.run(shm, 2, "resized.py infinite", [0, 0])
-    folder, restore = staged(shm, store_checkpoint(shm, tmp_path, 3, 2), 1)
-    assert "restored=3" in warm.run(folder, 1, "resized.py infinite", [0], restore)[0]
-    assert StatusPage.open(folder / "board-0").read().elastic
-
-
 def test_a_position_that_cannot_be_divided_again_refuses_a_resize(warm: Warm, shm: Path, tmp_path: Path) -> None:
-    warm.run(shm, 2, "resized.py loader", [0, 0])
+    warm.run(shm, 2, "resized.py", [0, 0])
     assert not StatusPage.open(shm / "board-0").read().elastic  # so the job waits for a node
     ((_, reason, text),) = read_notes(shm, ()).values()
     assert reason is EventReason.MISCONFIGURED

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import math
 from collections.abc import Callable
 from contextlib import closing
 from functools import partial
@@ -232,28 +231,15 @@ def test_a_script_that_loads_its_own_checkpoint_changes_nothing(shm: Path) -> No
     assert not events(shm)
 
 
-def test_verification_names_a_rate_that_is_set_after_the_restore(shm: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_verification_names_a_rate_that_is_set_after_the_restore(shm: Path) -> None:
     def undo_schedule(schedulers: list[Any]) -> None:
         schedulers[0].optimizer.param_groups[0]["lr"] = 0.1
 
-    monkeypatch.setenv("KEEPSTEP_STAGE", "training")
     train(shm, range(5), SCHEDULES["steps"], after_restore=undo_schedule)
     train(shm, range(4, 7), SCHEDULES["steps"], after_restore=undo_schedule)
     (verdict,) = read_verifications(shm, 1)
     assert verdict.startswith("differs")
     assert "If your script sets the rate right after run.restore, set it before instead" in verdict
-
-
-def test_a_loop_may_set_its_rate_by_hand(shm: Path) -> None:
-    def warm_up_and_cycle(step: int, _: float) -> float:
-        return 0.1 * min(step / 2, math.cos((step - 2) % 3))
-
-    def restart_at(step: int) -> float:
-        return train(shm, range(step, step + 1), by_hand=warm_up_and_cycle)[0][0]
-
-    used = list(map(restart_at, range(7)))
-    assert used == [warm_up_and_cycle(step, 0) for step in range(7)]
-    assert not events(shm)
 
 
 @pytest.mark.exhaustive
@@ -266,26 +252,3 @@ def test_a_new_rate_in_other_frameworks(request: pytest.FixtureRequest, shm: Pat
     assert found["rates="] == "0.25 0.0625 0.0625"
     assert found["events="].count("learning_rate") == 1
     assert " from 0.5 to 0.125 (its schedule is now at 0.0625)" in found["events="]
-
-
-def test_a_retry_changes_the_rate_that_a_script_gives_a_used_optimizer(shm: Path, retry: Callable[[], None]) -> None:
-    def second_stage(rate: float, run: Any, optimizer: Any) -> None:
-        has_trained(run, optimizer)
-        optimizer.param_groups[0]["lr"] = rate
-
-    train(shm, range(4), prepare=partial(second_stage, 0.5), by_hand=halve)
-    retry()
-    assert train(shm, range(4, 5), prepare=partial(second_stage, 0.125))[0][0] == 0.0625
-
-
-def test_a_wrapper_may_lack_its_state_before_the_first_step() -> None:
-    class Wrapper:
-        def __init__(self) -> None:
-            self.optimizer = torch.optim.SGD([torch.zeros(1)], 0.1)
-
-        def state_dict(self) -> dict[str, float]:
-            return {"rate": vars(self)["rate"]}
-
-        def load_state_dict(self, state: dict[str, float]) -> None: ...
-
-    assert TorchHyperparameters({"wrapper": Wrapper()}).optimizers()

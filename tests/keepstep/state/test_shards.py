@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from keepstep.state.shards import ShardBox, join_shards, list_boxes, make_sharded_node, plan_copies, whole_box
+from keepstep.state.shards import ShardBox, plan_copies, whole_box
 from keepstep.state.tree import StateError
 
 
@@ -55,24 +55,3 @@ def test_every_layout_is_cut_into_every_other(layout: tuple[tuple[int, ...], lis
 def test_missing_elements_are_counted_and_placed() -> None:
     with pytest.raises(StateError, match=r"6 of 12 elements are missing in the saved shards, the first at \[2, 0\]"):
         plan_copies(whole_box((4, 3)), [ShardBox((0, 0), (2, 3)), ShardBox((4, 0), (0, 3))])
-
-
-def test_pieces_of_the_ranks_make_one_node() -> None:
-    nodes = [make_sharded_node((4, 2), ["S(0)"], (2 * rank, 0), np.full((2, 2), rank)) for rank in range(2)]
-    node = join_shards("model/w", nodes)
-    assert list_boxes(node) == [ShardBox((0, 0), (2, 2)), ShardBox((2, 0), (2, 2))]
-
-
-@pytest.mark.parametrize(
-    ("other", "words"),
-    [
-        (
-            make_sharded_node((4, 3), ["S(0)"], (2, 0), np.zeros((2, 3))),
-            r"model/w: ranks saved arrays of different shapes, \[4, 2\] and \[4, 3\]",
-        ),
-        (make_sharded_node((4, 2), ["_S(0, 2)"], None, np.zeros((2, 2))), r"model/w: the placement _S\(0, 2\) works only with the number"),
-    ],
-)
-def test_pieces_that_do_not_fit_are_refused(other: dict[str, object], words: str) -> None:
-    with pytest.raises(StateError, match=words):
-        join_shards("model/w", [make_sharded_node((4, 2), ["S(0)"], (0, 0), np.zeros((2, 2))), other])

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from collections import Counter
 from dataclasses import dataclass
 from typing import Any
@@ -13,31 +12,10 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from keepstep.snapshot.formats.layout import partition_by_size, plan_layout
-from keepstep.state.tree import StateError, describe_leaf, flatten_tree, unflatten_tree
-from tests.keepstep.restored import locate, materialize_array
+from keepstep.snapshot.formats.layout import partition_by_size
+from keepstep.state.tree import StateError, flatten_tree
+from tests.keepstep.restored import round_trip
 from tests.keepstep.snapshot.random_trees import same, trees
-
-
-def round_trip(tree: Any) -> Any:
-    """Through real bytes: JSON text for the skeleton, a safetensors image for the arrays."""
-    skeleton, leaves = flatten_tree(tree, "own")
-    specs = [describe_leaf(path, leaf) for path, leaf in leaves]
-    layout = plan_layout(specs)
-    image = bytearray(layout.size)
-    image[: len(layout.prefix)] = layout.prefix
-    for spec, at, (_, leaf) in zip(specs, layout.offsets, leaves, strict=True):
-        data = leaf.contiguous().reshape(-1).view(torch.uint8).numpy() if spec.kind == "torch" else np.asarray(leaf)
-        image[at : at + spec.size] = data.tobytes()
-    found = locate(memoryview(bytes(image)))
-    return unflatten_tree(json.loads(json.dumps(skeleton)), [materialize_array(spec, found[spec.path]) for spec in specs])
-
-
-@pytest.mark.slow
-@settings(max_examples=150, deadline=None)
-@given(trees)
-def test_round_trip(tree: Any) -> None:
-    assert same(round_trip(tree), tree)
 
 
 def test_places_that_look_alike_keep_apart() -> None:
@@ -50,15 +28,6 @@ def test_places_that_look_alike_keep_apart() -> None:
 def test_scheduler_milestones_stay_a_counter() -> None:
     tree = {"milestones": Counter({30: 1, 80: 2})}
     assert same(round_trip(tree), tree)
-
-
-def test_non_contiguous_and_views() -> None:
-    base = torch.arange(12.0).reshape(3, 4)
-    tree = {"t": base.t(), "row": base[1], "step": np.arange(10)[::2]}
-    back = round_trip(tree)
-    assert torch.equal(back["t"], base.t())
-    assert torch.equal(back["row"], base[1])
-    assert back["step"].tolist() == [0, 2, 4, 6, 8]
 
 
 @dataclass
@@ -102,3 +71,10 @@ def test_partition_is_total_and_balanced(sizes: dict[str, int], parts: int) -> N
     assert owner == partition_by_size(dict(reversed(sizes.items())), parts)
     loads = [sum(max(1, sizes[p]) for p in sizes if owner[p] == part) for part in range(parts)]
     assert max(loads) - min(loads) <= max([*sizes.values(), 1])
+
+
+@pytest.mark.slow
+@settings(max_examples=150, deadline=None)
+@given(trees)
+def test_any_tree_comes_back_in_every_bit_and_type(tree: Any) -> None:
+    assert same(round_trip(tree), tree)

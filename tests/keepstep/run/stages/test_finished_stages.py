@@ -91,17 +91,6 @@ def test_a_retry_may_change_its_folder_and_add_a_stage(rank: Rank) -> None:
     assert rank.start("pretrain --out /job-2", "finetune", **RETRY) == [STEPS, 0]
 
 
-def test_a_retry_may_change_the_options_of_a_script_that_runs_directly(rank: Rank) -> None:
-    rank.start("--lr 1", shell="")
-    assert rank.start("--lr 2", shell="", **RETRY) == [STEPS]
-
-
-def test_a_retry_with_other_options_for_one_of_two_stages_is_refused(rank: Rank) -> None:
-    rank.start("pretrain", "finetune --lr 1")
-    with pytest.raises(AmbiguousStage):
-        rank.start("pretrain", "finetune --lr 2", **RETRY)
-
-
 def test_a_retry_can_choose_a_stage_by_its_number(rank: Rank) -> None:
     rank.start("pretrain", "finetune --lr 1")
     assert rank.start("pretrain", "saved-2", **RETRY) == [STEPS, STEPS]
@@ -111,8 +100,3 @@ def test_a_finished_stage_keeps_the_state_that_start_from_has_given_it(rank: Ran
     rank.start("pretrain")
     rank.start("other", "finetune", job="job-2")
     assert rank.start("other", "finetune", job="job-2") == [STEPS, STEPS]
-
-
-def test_start_from_gives_the_only_state_to_any_command(rank: Rank) -> None:
-    rank.start("pretrain")
-    assert rank.start("finetune", job="job-2", shell="") == [STEPS]

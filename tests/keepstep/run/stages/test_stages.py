@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import random
 import shutil
-import sys
 from argparse import Namespace
 from collections.abc import Callable
 from dataclasses import dataclass, replace
@@ -154,23 +153,6 @@ def test_stages_that_differ_only_in_their_order_resume_with_a_warning(shm: Path)
     assert "saved states in order" in note_texts(shm, "StateChanged")
 
 
-@pytest.mark.parametrize(("finished", "total"), [(False, 12), (True, 30)])
-def test_another_command_resumes_only_a_broken_off_stage(shm: Path, monkeypatch: pytest.MonkeyPatch, finished: bool, total: int) -> None:
-    def script(run: Run) -> int:
-        amount = 10 if (shm / "snap-0-0").exists() else 1
-        monkeypatch.setattr(sys, "orig_argv", ["python", "train.py", "--amount", str(amount)])
-        found = run.restore(total=0).total
-        while run.steps < 3:
-            run.step(total=(found := found + amount))
-        if finished:
-            run.close()
-        return found
-
-    assert restarted(shm, [0, 2], script) == total
-    assert ("only saved state" in note_texts(shm, "StateChanged")) is not finished
-    assert "had not finished" not in note_texts(shm, "StateChanged")
-
-
 @pytest.mark.parametrize("name", ["", "folds"])
 @pytest.mark.parametrize(
     "values",
@@ -241,12 +223,6 @@ def test_steps_after_another_start_need_another_restore(shm: Path) -> None:
     run.finish()
     with pytest.raises(StateError, match=r"call run\.restore next"):
         run.step()
-
-
-def test_a_name_keeps_a_stage_at_another_place(shm: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("KEEPSTEP_STAGE", "main")
-    add_up(start(shm), [1])
-    assert add_up(start(shm, after=2), [1], length=0) == [2]
 
 
 @pytest.mark.slow

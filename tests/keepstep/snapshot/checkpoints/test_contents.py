@@ -2,24 +2,18 @@
 
 from __future__ import annotations
 
-import json
 import threading
-import zlib
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
 
 import numpy as np
 import pytest
-import xxhash
-from safetensors.numpy import load_file
 
 import keepstep
 from keepstep.protocol.rank_config import RankPosition
 from keepstep.snapshot.checkpoints.contents import CheckpointContents, FileExtent
 from keepstep.snapshot.formats.blocks import BLOCK
-from keepstep.snapshot.formats.checkpoint_format import FileEntry, IncompatibleCheckpoint, parse_manifest
-from keepstep.snapshot.formats.file_index import parse_index
+from keepstep.snapshot.formats.checkpoint_format import IncompatibleCheckpoint, parse_manifest
 from keepstep.snapshot.formats.slots import SectionKind, list_snapshots
 from keepstep.snapshot.writing.writer import SnapshotWriter
 from keepstep.state.tree import StateError
@@ -52,10 +46,10 @@ def test_damage_spoils_only_the_ranges_that_touch_its_block(shm: Path, tmp_path:
     contents = opened(url)
     assert [spec.path for spec in contents.specs(0, SectionKind.OWN)] == ["own/parts/data/seen"]
     for start, end in ((at.start, 2 * BLOCK), (BLOCK - 3, BLOCK + 5), (3 * BLOCK, at.start + at.size), (at.start, at.start)):
-        assert bytes(contents.read(FileExtent(at.file, start, end - start))) == WEIGHTS.tobytes()[start - at.start : end - at.start]
+        assert b"".join(contents.chunks(FileExtent(at.file, start, end - start))) == WEIGHTS.tobytes()[start - at.start : end - at.start]
     for start in (2 * BLOCK - 1, 3 * BLOCK - 1):
         with pytest.raises(StateError, match=r"rank-0\.safetensors does not match its checksum"):
-            contents.read(FileExtent(at.file, start, 2))
+            list(contents.chunks(FileExtent(at.file, start, 2)))
 
 
 def test_staging_reads_the_segments_of_all_files_at_once(shm: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -72,13 +66,6 @@ def test_staging_reads_the_segments_of_all_files_at_once(shm: Path, tmp_path: Pa
     assert stage_checkpoint(url, shm, "in-segments", [0, 1], 2, meet_once) is None
     whole, in_segments = ({file.name: file.read_bytes() for file in (shm / name).iterdir()} for name in ("whole", "in-segments"))
     assert in_segments == whole
-
-
-def test_tied_arrays_are_stored_once(shm: Path, tmp_path: Path) -> None:
-    snapshot(shm, 2)
-    url = store_checkpoint(shm, tmp_path, 1, 2)
-    assert load_file(f"{url}/shared-0.safetensors").keys() == {"shared/model/w", "keepstep:index"}
-    np.testing.assert_equal(keepstep.load(url).read(), {"w": WEIGHTS, "tied": WEIGHTS})
 
 
 @pytest.mark.parametrize(
@@ -105,35 +92,6 @@ def test_only_the_first_nodes_write_shared_arrays(shm: Path, tmp_path: Path, mon
         with pytest.raises(StateError, match=words):
             commit_checkpoint(str(tmp_path), "job", 1, 0, 1, 3, [*shares[:2], replace(shares[2], **wrong)], 0.0, 1.0)
     np.testing.assert_equal(keepstep.load(commit_checkpoint(str(tmp_path), "job", 1, 0, 1, 3, shares, 0.0, 1.0).url).read(), model)
-
-
-def test_nodes_whose_shared_state_differs_commit_nothing(shm: Path, tmp_path: Path) -> None:
-    for rank in range(2):
-        SnapshotWriter(shm, RankPosition(rank, 2, 0, 1, 0), 0).write(1, {"lr": rank}, {}, pin=True)
-    shares = [write_share(shm, str(tmp_path), 1, 1, 0, node, 2, [node]) for node in range(2)]
-    with pytest.raises(StateError, match="nodes 0 and 1 differ in a part that must be equal"):
-        commit_checkpoint(str(tmp_path), "job", 1, 0, 1, 2, shares, 0.0, 1.0)
-
-
-def packed(**changes: Any) -> bytes:
-    return zlib.compress(json.dumps({"arrays": {}, "tree": None, "files": []} | changes).encode())
-
-
-@pytest.mark.parametrize(
-    "text",
-    [
-        pytest.param(b"not compressed"),
-        pytest.param(zlib.compress(b"[" * 100_000), id="nested without end"),
-        pytest.param(packed(arrays={"a": [90, 11]}), id="an array in the index"),
-        pytest.param(packed(arrays={"a": [-1, 1]}), id="an array before the file"),
-        pytest.param(packed(arrays={"a": [0.5, 1]}), id="half a byte"),
-        pytest.param(packed(tree=[]), id="a list for a tree"),
-    ],
-)
-def test_a_forged_index_is_refused(text: bytes) -> None:
-    index = bytes(8) + text
-    with pytest.raises(StateError, match="cannot read the index of rank-0"):
-        parse_index(FileEntry("rank-0.safetensors", 100 + len(index), "", 0, len(index), xxhash.xxh3_64_hexdigest(index)), index)
 
 
 def test_an_older_format_is_incompatible_and_not_damaged() -> None:

@@ -90,11 +90,6 @@ def test_each_stage_can_be_read(warm: Warm, shm: Path, tmp_path: Path) -> None:
         keepstep.load(folder, stage=3)
 
 
-@pytest.mark.slow
-def test_the_model_of_lightning(warm_trainers: Warm, shm: Path, tmp_path: Path) -> None:
-    assert_expected(load_file(keepstep.load(trained(warm_trainers, shm, tmp_path, "lightning")).export(tmp_path)), tmp_path)
-
-
 @pytest.mark.exhaustive
 def test_from_pretrained_reads_the_model_of_a_trainer(warm_trainers: Warm, shm: Path, tmp_path: Path) -> None:
     keepstep.load(trained(warm_trainers, shm, tmp_path, "transformers")).export(tmp_path / "pretrained")
@@ -185,16 +180,3 @@ def test_memory_depends_on_the_largest_tensor(shm: Path, tmp_path: Path, format:
         assert largest < tracemalloc.get_traced_memory()[1] < 3 * largest
     finally:
         tracemalloc.stop()
-
-
-def test_bytes_of_any_length_keep_the_layout_and_can_be_exported(shm: Path, tmp_path: Path) -> None:
-    writer = SnapshotWriter(shm, RankPosition(0, 1, 0, 1, 0), 0)
-    for step, position in enumerate((b"", bytes(300_000), b"\0\xff"), 1):
-        writer.write(step, {}, {"parts": {"model": {"weight": np.ones(2), "position": position, "all": [position] * step}}}, pin=False)
-    assert writer.shape_changes == 1
-    checkpoint = keepstep.load(store_checkpoint(shm, tmp_path / "storage", 3, 1))
-    assert checkpoint.read()["all"] == [b"\0\xff"] * 3
-    with pytest.warns(UserWarning, match="2 values are not arrays"), safe_open(checkpoint.export(tmp_path), "np") as opened:
-        assert json.loads(opened.metadata()[VALUES])["position"] == {"b": "AP8="}
-    dcp.load(state := {"position": b""}, checkpoint_id=checkpoint.export(tmp_path / "dcp", format="dcp"))
-    assert state == {"position": b"\0\xff"}

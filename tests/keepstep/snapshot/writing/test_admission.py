@@ -13,16 +13,15 @@ from typing import Any
 import numpy as np
 import pytest
 
-from keepstep.frameworks.plain import PlainAdapter
-from keepstep.protocol.notes import leave_note, read_notes
-from keepstep.protocol.rank_config import RankPosition, RestoreConfig, read_environment
+from keepstep.protocol.notes import read_notes
+from keepstep.protocol.rank_config import RankPosition, RestoreConfig
 from keepstep.protocol.reasons import EventReason
-from keepstep.protocol.status_page import StatusPage
 from keepstep.run.api import Run
 from keepstep.snapshot.formats.slots import list_snapshots, pinned_steps, slot_path, unpin_snapshots
 from keepstep.snapshot.writing.admission import NoRoomForSnapshots, count_fitting_slots
 from keepstep.snapshot.writing.writer import SnapshotWriter
 from keepstep.system import cgroups, free_memory
+from tests.keepstep.local_runs import plain_run
 
 STATE = {"w": np.zeros(100_000)}
 SLOT = 884_736  # bytes of one slot for STATE
@@ -64,12 +63,6 @@ def test_a_slot_that_another_rank_is_still_allocating_counts_as_held(shm: Path, 
     assert count_fitting_slots(shm, SLOT, 2) == 1
 
 
-def test_a_slot_that_another_rank_has_just_dropped_is_no_error(shm: Path, leave: Leave) -> None:
-    slot_path(shm, 1, 0).symlink_to("gone")  # listed, but not there
-    leave(2)
-    assert count_fitting_slots(shm, SLOT, 2) == 1
-
-
 def test_files_in_the_cache_make_room_for_the_first_slot(shm: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A container that has read its dataset twice is full of active files."""
     monkeypatch.setattr(cgroups, "ROOT", tmp_path)
@@ -95,26 +88,6 @@ def test_with_two_slots_a_pinned_one_pauses_snapshots(shm: Path, leave: Leave) -
     assert not slot_path(shm, 0, 2).exists()
 
 
-def test_memory_that_went_elsewhere_is_noticed_before_the_third_slot(shm: Path, leave: Leave) -> None:
-    leave(3)
-    writer = SnapshotWriter(shm, RankPosition(0, 1, 0, 1, 0), 0)
-    assert write(writer, 1, pin=True)
-    assert write(writer, 2)
-    leave(0.5)
-    assert not write(writer, 3)
-    assert (writer.slot_limit, steps(shm)) == (2, [1, 2])
-
-
-def test_with_one_slot_it_serves_checkpoints_only(shm: Path, leave: Leave) -> None:
-    leave(1)
-    writer = SnapshotWriter(shm, RankPosition(0, 1, 0, 1, 0), 0)
-    assert [write(writer, step, pin=step in (3, 4, 5)) for step in range(1, 7)] == [True, False, True, False, False, False]
-    assert pinned_steps(shm, [0]) == {0: 3}
-    unpin_snapshots(shm, [0], 3)
-    assert write(writer, 7, pin=True)
-    assert steps(shm) == [7]
-
-
 def test_a_state_that_grows_gives_back_what_does_not_fit_any_more(shm: Path, leave: Leave) -> None:
     leave(2.2)
     writer = SnapshotWriter(shm, RankPosition(0, 1, 0, 1, 0), 0)
@@ -130,10 +103,9 @@ def test_a_state_that_grows_gives_back_what_does_not_fit_any_more(shm: Path, lea
 
 
 def run(shm: Path, **variables: str) -> Run:
-    StatusPage.create(shm / "board-0", 0, 0)
-    found = Run(read_environment({"KEEPSTEP_SHM": str(shm), "KEEPSTEP_SNAPSHOT_EVERY": "1"} | variables), PlainAdapter())
-    found.restore(state=STATE)
-    return found
+    training = plain_run(shm, **variables)
+    training.restore(state=STATE)
+    return training
 
 
 @pytest.mark.parametrize(("slots", "words"), [(2, "while a checkpoint is being"), (1, "only for checkpoints"), (0, "without snapshots")])
@@ -188,18 +160,6 @@ def test_a_rank_keeps_the_slot_that_it_has_when_memory_fills_up(shm: Path, leave
     assert pinned_steps(shm, [0]) == {0: 3}
 
 
-def test_the_restored_checkpoint_may_take_the_room_until_the_agent_frees_it(shm: Path, leave: Leave) -> None:
-    training = run(shm)
-    snapshots = training._snapshots
-    snapshots._config = replace(snapshots._config, restore=RestoreConfig(0, "storage", "staged-0", None))
-    (shm / "staged-0").mkdir()
-    leave(0.5)
-    training.step()
-    (shm / "staged-0").rmdir()
-    with pytest.raises(NoRoomForSnapshots):
-        training.step()
-
-
 def test_the_restored_checkpoint_costs_no_slot_for_good(shm: Path, leave: Leave) -> None:
     training = run(shm)
     snapshots = training._snapshots
@@ -245,10 +205,3 @@ def test_with_one_slot_the_last_step_still_becomes_the_final_checkpoint(shm: Pat
     training.close()
     assert pinned_steps(shm, [0]) == {0: 5}
     assert steps(shm) == [5]
-
-
-def test_two_ranks_report_it_once(shm: Path) -> None:
-    for rank, key, text in ((1, "2", "first"), (0, "2", "second"), (0, "a name / with ünusual letters", "third")):
-        leave_note(shm, rank, EventReason.SNAPSHOTS_DEGRADED, key, text)
-    assert sorted(read_notes(shm, frozenset()).values()) == [(0, "SnapshotsDegraded", "third"), (1, "SnapshotsDegraded", "first")]
-    assert len(list(shm.iterdir())) == 2

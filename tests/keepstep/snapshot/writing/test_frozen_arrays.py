@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
+import ctypes
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import numpy as np
 import pytest
 import torch
 
 from keepstep.protocol.rank_config import RankPosition
-from keepstep.snapshot.formats.blocks import BLOCK, CHECKSUM_BYTES
+from keepstep.snapshot.formats.blocks import BLOCK
 from keepstep.snapshot.formats.layout import LARGE
 from keepstep.snapshot.formats.slots import HEADER, list_snapshots, open_slot, slot_path
 from keepstep.snapshot.transfer.fingerprint import WORDS, fingerprint_tensors
@@ -36,35 +38,31 @@ class Adapted:
         self.writer = SnapshotWriter(self.shm, RankPosition(0, 1, 0, 1, generation=self.step), self.step)
 
     def train(self, steps: int = 1) -> int:
-        """Take steps, and check their snapshots. Return the bytes that the last one wrote."""
+        """Take steps, and check their snapshots. Return the bytes of large arrays that the last one wrote."""
         for _ in range(steps):
             self.step += 1
             for i in range(LAYERS):
                 self.state[f"adapter{i}"] += 1
-            assert self.writer.write(self.step, self.state, {}, pin=False)
+            with mock.patch("ctypes.memmove", wraps=ctypes.memmove) as copies:
+                assert self.writer.write(self.step, self.state, {}, pin=False)
             assert {one.step: one.valid for one in list_snapshots(self.shm, [0], verify=True)}[self.step]
             saved = read_snapshot(self.shm, 0, [0], self.step).shared
             assert all(torch.equal(saved[name], value) for name, value in self.state.items())
-        return self.writer.bytes_written
+        return sum(size for (_, _, size), _ in copies.call_args_list)
 
-    def described(self) -> tuple[frozenset[str], bytes]:
+    def frozen_paths(self) -> frozenset[str]:
         with open_slot(self.shm, 0, self.step) as slot:
-            return slot.own.frozen, bytes(slot.shared.sums)
+            return slot.own.frozen
 
 
-def test_frozen_arrays_are_not_written_again_and_keep_their_blocks(shm: Path) -> None:
+def test_frozen_arrays_are_not_written_again_even_after_a_restart(shm: Path) -> None:
     rank = Adapted(shm)
     assert rank.train() > 10 * CHANGES
-    assert rank.described()[0] == set()
-    rank.train()
-    frozen, before = rank.described()
-    assert frozen == BASE
-    assert CHANGES < rank.train() < 1.1 * CHANGES
-    assert CHANGES < BLOCK
-    assert rank.described()[1][CHECKSUM_BYTES:] == before[CHECKSUM_BYTES:]
+    assert rank.train(2) == CHANGES
+    assert rank.frozen_paths() == BASE
     rank.restart()
-    assert rank.train() < 1.1 * CHANGES
-    assert rank.described()[0] == BASE
+    assert rank.train() == CHANGES
+    assert rank.frozen_paths() == BASE
 
 
 @pytest.mark.parametrize("row", [0, 300, 599])  # at its ends, an array shares blocks with others
@@ -72,10 +70,10 @@ def test_a_hidden_change_of_one_element_is_saved_without_a_new_layout(shm: Path,
     rank = Adapted(shm)
     rank.train(3)
     rank.state["base2"].data[row, 7] += 1
-    assert rank.train() <= 1.1 * CHANGES + BLOCK
-    assert rank.described()[0] == BASE - {"shared/base2"}
+    assert rank.train() <= CHANGES + BLOCK
+    assert rank.frozen_paths() == BASE - {"shared/base2"}
     rank.train(3)
-    assert (rank.described()[0], rank.writer.shape_changes) == (BASE - {"shared/base2"}, 1)
+    assert (rank.frozen_paths(), rank.writer.shape_changes) == (BASE - {"shared/base2"}, 1)
 
 
 @pytest.mark.parametrize("at", [20, 5 * BLOCK])  # in the list of arrays, and in a frozen one
@@ -87,7 +85,7 @@ def test_the_next_snapshot_repairs_a_flipped_bit(shm: Path, at: int) -> None:
         file.seek(HEADER + at)
         file.write(bytes([byte ^ 1]))
     rank.train(2)
-    assert rank.described()[0] == BASE
+    assert rank.frozen_paths() == BASE
 
 
 @pytest.mark.parametrize("make", [torch.rand, np.random.default_rng(0).random])

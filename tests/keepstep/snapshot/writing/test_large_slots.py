@@ -8,41 +8,31 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from keepstep.frameworks.plain import PlainAdapter
-from keepstep.protocol.rank_config import RankPosition, read_environment
+from keepstep.protocol.rank_config import RankPosition
 from keepstep.protocol.round_files import RoundFiles, RoundVerdict
-from keepstep.protocol.status_page import StatusPage
-from keepstep.run.api import Run
 from keepstep.run.stages.handover import StageHandover
 from keepstep.snapshot.formats.slots import list_snapshots, pinned_steps, unpin_snapshots
 from keepstep.snapshot.writing.admission import SPARE_COPY_BYTES
 from keepstep.snapshot.writing.writer import SnapshotWriter
+from tests.keepstep.local_runs import plain_run
 
 
 class Rank:
     """It takes a checkpoint every 10 steps."""
 
     def __init__(self, shm: Path) -> None:
-        StatusPage.create(shm / "board-0", 0, 0)
         self.shm, self.files = shm, RoundFiles(shm)
         self.files.publish(RoundVerdict())
-        self.run = Run(
-            read_environment({"KEEPSTEP_SHM": str(shm), "KEEPSTEP_SNAPSHOT_EVERY": "1", "KEEPSTEP_EVERY_STEPS": "10"}), PlainAdapter()
-        )
+        self.run = plain_run(shm, KEEPSTEP_EVERY_STEPS="10")
         self.run.restore(state={"w": np.zeros(1000)})
-        assert self.run._snapshots.writer is not None
         self.writer = self.run._snapshots.writer
 
-    def step_to(self, last: int, safe: bool) -> None:
-        """``safe``: a round confirms each snapshot in time."""
+    def train_to(self, last: int, safe: bool) -> list[int]:
+        """Train, and return the steps in its slots. ``safe``: a round confirms each snapshot in time."""
         while self.run.steps < last:
             self.run.step()
             if safe and self.writer.newest_step == (step := self.run.steps):
                 self.files.publish(RoundVerdict(step, step, step + 1))
-
-    def train_to(self, last: int, safe: bool) -> list[int]:
-        """Like ``step_to``, but return the steps in its slots."""
-        self.step_to(last, safe)
         return self.steps()
 
     def steps(self) -> list[int]:

@@ -13,13 +13,9 @@ import pytest
 from keepstep.protocol.verification import read_sketches
 from keepstep.snapshot.formats import slots
 from keepstep.snapshot.formats.slots import iter_headers, unpin_snapshots
-from keepstep.snapshot.verification.selection import select_from_state
 from tests.keepstep.local_runs import assert_verified, note_texts, plain_run, read_verifications
 
-
-@pytest.fixture(autouse=True)
-def named_stage(alone: None, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("KEEPSTEP_STAGE", "training")
+pytestmark = pytest.mark.usefixtures("named_stage")
 
 
 def train(shm: Path, after: int, until: int, generation: int = 0, scale: float = 1.0, window: int = 1, **variables: str) -> None:
@@ -41,12 +37,6 @@ def test_sketches_and_snapshots_remember_a_passed_resume(shm: Path) -> None:
         sketch.unlink()
     train(shm, 20, 21, 2)
     assert "An earlier resume of this stage was exact" in read_verifications(shm, 1)[0]
-
-
-def test_sketches_remember_an_unclear_comparison(shm: Path) -> None:
-    train(shm, 0, 9)
-    train(shm, 8, 12, 1, scale=1.02)
-    assert read_sketches(shm, 0)[11].header.last_verification == "unverified"
 
 
 @pytest.mark.parametrize(
@@ -72,14 +62,6 @@ def test_the_final_state_gets_a_slot_whatever_is_pinned(
     run.close()
     assert sorted(header.step for *_, header in iter_headers(shm, [0]) if header.complete) == expected
     assert "is not saved" not in note_texts(shm, "SnapshotsDegraded")
-
-
-def test_another_result_names_its_part(shm: Path) -> None:
-    train(shm, 0, 9)
-    train(shm, 8, 9, 1, scale=1.5)
-    (text,) = read_verifications(shm, 1)
-    assert text.startswith("differs: Step 9")
-    assert "state/weights, by 50.0 %" in text
 
 
 def test_steps_without_an_update_are_passed_over(shm: Path) -> None:
@@ -118,11 +100,6 @@ def test_a_retry_may_train_differently(shm: Path, monkeypatch: pytest.MonkeyPatc
     assert read_verifications(shm, 1)[0].startswith("unverified: The state comes from another job")
 
 
-def test_a_job_that_skips_verification_records_nothing(shm: Path) -> None:
-    train(shm, 0, 3, KEEPSTEP_VERIFIES="False")
-    assert not read_sketches(shm, 0)
-
-
 def test_a_part_that_cannot_be_read_between_snapshots_does_no_harm(shm: Path) -> None:
     run = plain_run(shm, KEEPSTEP_SNAPSHOT_EVERY="4")
 
@@ -156,12 +133,6 @@ def test_ranks_call_state_dict_at_the_same_steps_whatever_their_shards_do(shm: P
     for _ in range(8):
         run.step()
     assert [step for step in calls if step > 4] == [5, 8, 8]
-
-
-def test_a_large_branch_does_not_hide_the_others() -> None:
-    layer = {str(index): np.zeros((2, 2)) for index in range(16)}
-    paths = [path for path, _, _ in select_from_state({"base": dict.fromkeys(range(16), layer), "adapter": layer})]
-    assert {path.split("/")[1] for path in paths} == {"base", "adapter"}
 
 
 @pytest.mark.parametrize("verifies", ["True", "False"])

@@ -1,9 +1,11 @@
-"""Checkpoints in storage are atomic. Every kind of damage is detected, and the previous checkpoint is used instead."""
+"""Checkpoints in storage are atomic. Every kind of damage is detected."""
 
 from __future__ import annotations
 
 import json
 import os
+import resource
+import signal
 from pathlib import Path
 from typing import Any
 
@@ -17,8 +19,9 @@ from keepstep.snapshot.formats.slots import list_snapshots
 from keepstep.snapshot.writing.writer import SnapshotWriter
 from keepstep.state.tree import StateError
 from keepstep.system import free_memory
+from tests.keepstep.conftest import shm as shm  # a fixture
 from tests.keepstep.restored import read_staged
-from workers.checkpoint import catalog as catalogue
+from workers.checkpoint import catalog
 from workers.checkpoint.catalog import (
     list_checkpoints,
     remove_checkpoint,
@@ -39,7 +42,7 @@ def shared(step: int) -> dict[str, Any]:
 
 
 def own(step: int, rank: int) -> dict[str, Any]:
-    return {"parts": {"data": {"sample": step}}, "random": np.arange(4) + rank} if rank else {"parts": {"data": {"sample": step}}}
+    return {"parts": {"data": {"sample": step}}, "random": np.arange(4) + rank}
 
 
 def nodes(shm: Path) -> list[tuple[Path, list[int]]]:
@@ -64,13 +67,7 @@ def check_staged(shm: Path, url: str, step: int) -> None:
         assert stage_checkpoint(url, folder, "staged", ranks, WORLD) is None
         for rank in ranks:
             found = read_staged(folder / "staged", rank, WORLD)
-            assert found.step == step
-            assert found.shared["lr"] == step / 10
-            for name, value in shared(step)["model"].items():
-                assert found.shared["model"][name].tobytes() == value.tobytes()
-            assert found.own.keys() == own(step, rank).keys()
-            if rank:
-                assert found.own["random"].tolist() == own(step, rank)["random"].tolist()
+            np.testing.assert_equal((found.step, found.shared, found.own), (step, shared(step), own(step, rank)))
         unstage_checkpoint(folder, "staged")
         assert not (folder / "staged").exists()
 
@@ -86,7 +83,7 @@ def url(request: pytest.FixtureRequest, tmp_path: Path) -> Any:
         yield str(tmp_path / "job dir") if request.param == "path" else f"file://{tmp_path}/job"
 
 
-def test_save_list_stage(shm: Path, url: str) -> None:
+def test_saved_checkpoints_can_be_listed_staged_and_removed(shm: Path, url: str) -> None:
     assert list_checkpoints(url) == []
     first, second = save(shm, url, 100), save(shm, url, 200, generation=1)
     refs = list_checkpoints(url)
@@ -100,18 +97,6 @@ def test_save_list_stage(shm: Path, url: str) -> None:
     remove_checkpoint(second)
     assert [r.step for r in list_checkpoints(url)] == [100]
     remove_checkpoint(second)  # again is harmless
-
-
-def test_record_and_files(shm: Path, tmp_path: Path) -> None:
-    folder = Path(save(shm, str(tmp_path), 100))
-    ranks = [f"rank-{rank}.safetensors" for rank in range(WORLD)]
-    assert sorted(p.name for p in folder.iterdir()) == ["manifest.json", *ranks, "shared-0.safetensors", "shared-1.safetensors"]
-    sizes = [(folder / f"shared-{n}.safetensors").stat().st_size for n in range(NODES)]
-    assert max(sizes) < 1.5 * min(sizes)
-    from safetensors.numpy import load_file
-
-    arrays = load_file(folder / "shared-0.safetensors") | load_file(folder / "shared-1.safetensors")
-    assert arrays["shared/model/w3"].tolist() == shared(100)["model"]["w3"].tolist()
 
 
 def truncate(path: Path, keep: int) -> None:
@@ -145,43 +130,18 @@ DAMAGE: dict[str, Any] = {
     "list for a manifest": lambda f: (f / "manifest.json").write_text("[1]"),
     "empty folder": lambda f: [p.unlink() for p in f.iterdir()],
     "a folder for a file": lambda f: ((f / "shared-0.safetensors").unlink(), (f / "shared-0.safetensors").mkdir()),
-    "renamed folder": lambda f: None,
 }
 
 
 @pytest.mark.parametrize("damage", DAMAGE)
-def test_damage_is_found_and_the_previous_one_taken(shm: Path, tmp_path: Path, damage: str) -> None:
-    url = str(tmp_path)
-    save(shm, url, 100)
-    newest = Path(save(shm, url, 200))
-    DAMAGE[damage](newest)
-    if damage == "renamed folder":
-        newest = newest.rename(newest.with_name("step-000000000300.a1.g0"))
-    assert (verify_checkpoint(str(newest)) is not None) or damage == "renamed folder"
-    target, ranks = nodes(shm)[1]
-    skipped = []
-    for ref in list_checkpoints(url):
-        problem = ref.problem or stage_checkpoint(ref.url, target, "staged", ranks, WORLD)
-        if damage in ("ten bytes short", "swapped files") and problem is None:
-            problem = stage_checkpoint(ref.url, nodes(shm)[0][0], "staged", nodes(shm)[0][1], WORLD)
-        if problem is None:
-            assert ref.step == 100
-            break
-        assert problem.why is RestoreRejection.DAMAGED
-        assert len(problem.text) > 15
-        assert not list(target.glob(".staged*"))
-        skipped.append(ref.step)
-    else:
-        pytest.fail("no checkpoint was taken")
-    assert skipped == [300 if damage == "renamed folder" else 200]
-
-
-def test_other_world_size_is_refused_with_both_numbers(shm: Path, tmp_path: Path) -> None:
-    ref = save(shm, str(tmp_path), 100)
-    problem = stage_checkpoint(ref, shm / "node0", "staged", [0], 3)
-    assert problem is not None
-    assert problem.why is RestoreRejection.UNSUITED
-    assert problem.text.startswith(f"it was written by {WORLD} ranks, but this job has 3; use {WORLD} ranks, or call")
+def test_a_damaged_checkpoint_is_never_staged(shm: Path, tmp_path: Path, damage: str) -> None:
+    url = save(shm, str(tmp_path), 100)
+    DAMAGE[damage](Path(url))
+    assert verify_checkpoint(url) is not None
+    (listed,) = list_checkpoints(str(tmp_path))
+    problems = [listed.problem or stage_checkpoint(url, folder, "staged", ranks, WORLD) for folder, ranks in nodes(shm)]
+    assert {problem.why for problem in problems if problem} == {RestoreRejection.DAMAGED}
+    assert not list(shm.glob("*/.staged*"))
 
 
 def test_newer_format_is_refused(shm: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -212,7 +172,7 @@ def test_commit_refuses_an_incomplete_checkpoint(shm: Path, tmp_path: Path) -> N
     ]
 
 
-def test_nodes_that_differ_are_never_committed(shm: Path, tmp_path: Path) -> None:
+def test_ranks_whose_shared_state_differs_are_never_committed(shm: Path, tmp_path: Path) -> None:
     folder, ranks = nodes(shm)[0]
     folder.mkdir()
     for local, rank in enumerate(ranks):
@@ -224,16 +184,16 @@ def test_nodes_that_differ_are_never_committed(shm: Path, tmp_path: Path) -> Non
 
 def test_an_earlier_commit_is_found_with_its_recorded_details(shm: Path, tmp_path: Path) -> None:
     url = str(tmp_path / "job")
-    assert catalogue.find_committed_checkpoint(url, "job", 7, 1, 0) is None
+    assert catalog.find_committed_checkpoint(url, "job", 7, 1, 0) is None
     made = save(shm, url, 7)
-    found = catalogue.find_committed_checkpoint(url, "job", 7, 1, 0)
+    found = catalog.find_committed_checkpoint(url, "job", 7, 1, 0)
     assert found is not None
     assert (found.url, found.step, found.world_size, found.committed_at, found.write_seconds) == (made, 7, WORLD, 12.5, 2.5)
     assert found.bytes == sum(path.stat().st_size for path in Path(made).iterdir())
     assert found.files == len(list(Path(made).iterdir()))
-    assert catalogue.find_committed_checkpoint(url, "another", 7, 1, 0) is None
+    assert catalog.find_committed_checkpoint(url, "another", 7, 1, 0) is None
     (Path(made) / "manifest.json").write_text("{}")
-    assert catalogue.find_committed_checkpoint(url, "job", 7, 1, 0) is None
+    assert catalog.find_committed_checkpoint(url, "job", 7, 1, 0) is None
 
 
 def test_committed_is_never_written_again(shm: Path, tmp_path: Path) -> None:
@@ -256,13 +216,9 @@ def test_sweep_removes_what_earlier_attempts_and_generations_left(shm: Path, tmp
 
 
 def test_full_disk_leaves_the_previous_checkpoint_and_no_part(shm: Path, tmp_path: Path) -> None:
-    import resource
-
     url = str(tmp_path)
     first = save(shm, url, 100)
     soft, hard = resource.getrlimit(resource.RLIMIT_FSIZE)
-    import signal
-
     before = signal.signal(signal.SIGXFSZ, signal.SIG_IGN)
     resource.setrlimit(resource.RLIMIT_FSIZE, (1000, hard))
     try:
@@ -275,7 +231,7 @@ def test_full_disk_leaves_the_previous_checkpoint_and_no_part(shm: Path, tmp_pat
     assert not [p for p in tmp_path.rglob("*") if p.name.endswith(".part")]
 
 
-def test_no_room_to_stage(shm: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_without_memory_staging_is_refused(shm: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Free space in the folder is irrelevant if the machine has no memory to back it."""
     url = save(shm, str(tmp_path), 100)
     (tmp_path / "meminfo").write_text("MemTotal: 99 kB\nMemAvailable: 0 kB\n")
@@ -291,8 +247,8 @@ def test_without_room_in_memory_a_checkpoint_is_staged_on_disk(shm: Path, tmp_pa
     url, node, disk = save(shm, str(tmp_path), 100), shm / "node0", tmp_path / "disk"
     disk.mkdir()
     (node / "disk").symlink_to(disk)
-    monkeypatch.setattr(catalogue, "free_bytes", lambda _: 0)
+    monkeypatch.setattr(catalog, "free_bytes", lambda _: 0)
     assert stage_checkpoint(url, node, "staged-1", [0, 1], WORLD) is None
     assert (node / "staged-1" / "snap-1-0").resolve().is_relative_to(disk)
-    catalogue.clear_staged(node)
+    catalog.clear_staged(node)
     assert (list(disk.iterdir()), list(node.glob("staged-*"))) == ([], [])

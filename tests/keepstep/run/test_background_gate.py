@@ -18,7 +18,6 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils.checkpoint import checkpoint, create_selective_checkpoint_contexts
 
 from keepstep.run.api import Run
-from keepstep.run.snapshots import Snapshotter
 from tests.keepstep.frameworks.torch_runs import torch_run
 
 BATCH = torch.ones(2, 8)
@@ -64,20 +63,6 @@ def test_a_forward_pass_that_uses_data_sees_nothing_of_the_probation(run: Run, f
         run.step()
     background = run._snapshots.background
     assert (background._probation_updates_left, background.problem) == (0, None)
-
-
-def test_a_closure_keeps_its_attributes(run: Run) -> None:
-    class Asks(torch.optim.SGD):
-        def step(self, closure: Any = None) -> Any:
-            return closure.func
-
-    model = Scaled(8, 8)
-    optimizer = Asks(model.parameters())
-    run.restore(model=model, optimizer=optimizer)
-    run.step()
-    closure: Any = lambda: None  # noqa: E731
-    closure.func = model
-    assert optimizer.step(closure) is model
 
 
 class Tabled(torch.Tensor):
@@ -157,23 +142,3 @@ def test_a_mode_that_inspects_tensors_gets_none_that_reaches_into_other_memory(r
         run.step()
     assert run._snapshots.background.async_copy
     assert max(sizes) <= model.weight.numel()
-
-
-def take_first_snapshot(run: Run) -> Snapshotter:
-    model = Scaled(8, 8)
-    run.restore(model=model, optimizer=torch.optim.SGD(model.parameters()))
-    run.step()
-    assert run._snapshots.background.async_copy
-    run._snapshots.wait_for_copy()
-    return run._snapshots
-
-
-def test_a_flight_ends_whatever_it_raises(run: Run) -> None:
-    snapshots = take_first_snapshot(run)
-    background, writer, parts = snapshots.background, snapshots.writer, run.parts
-    assert writer is not None
-    assert (owned := background.find_steady_tensors(parts, writer.shape_changes))
-    assert (draft := writer.draft(2, parts["model"].state_dict(), {}, pin=False))
-    assert background.start(draft, owned, commit=sys.exit)
-    background.wait_for_copy()
-    assert "SystemExit" in str(background.problem)

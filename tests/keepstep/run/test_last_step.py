@@ -48,22 +48,27 @@ def test_a_batch_after_the_last_step_does_not_keep_it_from_being_saved(shm: Path
     assert "skips that batch" in note_texts(shm, "WorkSkipped")
 
 
-def load_best(model: torch.nn.Module) -> None:
-    model.load_state_dict(torch.nn.Linear(4, 4).state_dict())
+def load_best(run: Run) -> None:
+    run.parts["model"].load_state_dict(torch.nn.Linear(4, 4).state_dict())
 
 
-def copy_average(model: torch.nn.Module) -> None:
-    for parameter in model.parameters():
+def update_again(run: Run) -> None:
+    run.parts["optimizer"].zero_grad()
+    run.parts["optimizer"].step()
+
+
+def copy_average(run: Run) -> None:
+    for parameter in run.parts["model"].parameters():
         parameter.data.fill_(7.0)
 
 
-@pytest.mark.parametrize("change", [load_best, copy_average])
+@pytest.mark.parametrize("change", [load_best, update_again, copy_average])
 @pytest.mark.parametrize(("saves_first", "step"), [(False, 10), (True, 13)])
 def test_weights_from_after_the_loop_are_never_saved(shm: Path, change: Callable[..., None], saves_first: bool, step: int) -> None:
     run = train(shm, 13)
     if saves_first:
         run.save_last_step()
-    change(run.parts["model"])
+    change(run)
     run.close()
     assert pinned_steps(shm, [0]) == {0: step}
     assert ("Step 13 is not saved" in note_texts(shm, "SnapshotsDegraded")) != saves_first

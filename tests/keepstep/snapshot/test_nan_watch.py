@@ -28,7 +28,7 @@ from keepstep.snapshot.verification.sketch import ReadingKind, SampleReading
         pytest.param("a", [(nan,), (nan,)], None, id="nothing to compare"),
     ],
 )
-def test_the_last_sample(kinds: str, samples: list[tuple[float, ...]], is_ruined: bool | None) -> None:
+def test_whether_the_last_sample_shows_ruined_weights(kinds: str, samples: list[tuple[float, ...]], is_ruined: bool | None) -> None:
     watch, kind_of = NanWatch(), {"w": ReadingKind.WEIGHT, "a": ReadingKind.ARRAY}
     for values in samples:
         found = watch.is_ruined(

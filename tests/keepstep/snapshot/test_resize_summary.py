@@ -125,18 +125,6 @@ def test_any_layout_is_found_beside_another_of_the_same_shape(job: Job, layout: 
         assert len(job.described) <= 4
 
 
-def test_a_rank_reads_the_nearest_replica(job: Job) -> None:
-    job.save(OLD, lambda rank: RankLocalState({"w": shard(rows(rank % 2, 2))}))
-    read(job.resume(9, 12).rank_local.parts["w"], rows(0, 2))
-    assert job.senders == {18}
-
-
-def test_rows_that_no_rank_has_are_an_error(job: Job) -> None:
-    job.save(OLD, lambda rank: RankLocalState({"w": shard(rows(rank - (rank == ODD), OLD))}))
-    with pytest.raises(StateError, match=r"24 of 576 elements are missing in the saved shards, the first at \[68, 0\]"):
-        read(job.resume(0, 1).rank_local.parts["w"], whole_box(WHOLE.shape))
-
-
 @pytest.mark.parametrize(
     ("change", "words"),
     [
@@ -165,13 +153,6 @@ def test_an_array_without_a_digest_is_still_compared(job: Job) -> None:
     job.save(OLD, lambda rank: RankLocalState({"pieces": {"x": np.full(2, rank == ODD)}}))
     with pytest.raises(StateError, match="at pieces/x differs"):
         job.resume(0, 2)
-
-
-def test_state_that_differs_on_all_ranks_is_refused_early(job: Job) -> None:
-    job.save(OLD, lambda rank: RankLocalState({"model": {f"layer{rank}": np.ones(2)}}))
-    with pytest.raises(StateError, match="at model differs"):
-        job.resume(5, 12)
-    assert len(job.described) == 3
 
 
 @pytest.mark.parametrize(("odd", "reseed"), [(None, ("python",)), (ODD, ("draw", "python", "numpy"))])

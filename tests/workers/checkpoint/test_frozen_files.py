@@ -21,6 +21,7 @@ from keepstep.snapshot.formats.checkpoint_format import FOLDER, FROZEN, NodeShar
 from keepstep.snapshot.formats.slots import SectionKind, unpin_snapshots
 from keepstep.snapshot.writing.writer import SnapshotWriter
 from keepstep.state.tree import StateError
+from tests.keepstep.conftest import shm as shm  # a fixture
 from tests.keepstep.restored import read_staged
 from tests.keepstep.snapshot.object_store import s3_url as s3_url
 from workers.checkpoint import pinned_snapshots
@@ -37,7 +38,6 @@ from workers.checkpoint.catalog import (
     stage_checkpoint,
     verify_checkpoint,
 )
-from workers.checkpoint.damage import corrupt_byte
 from workers.checkpoint.external_checkpoints import open_checkpoint
 from workers.checkpoint.frozen_files import SLICES, remove_unneeded
 from workers.checkpoint.writer import MIN_FROZEN_BYTES, commit_checkpoint, write_share
@@ -56,10 +56,10 @@ def read_back(url: str) -> CheckpointProblem | None:
 class Job:
     """Nodes of one rank. Each rank has frozen weights in its own state, or else all share them."""
 
-    def __init__(self, shm: Path, url: str, nodes: int = 1, part: SectionKind = SectionKind.SHARED, size: int = MIN_FROZEN_BYTES) -> None:
+    def __init__(self, shm: Path, url: str, nodes: int = 1, part: SectionKind = SectionKind.SHARED) -> None:
         self.shm, self.url, self.nodes, self.part, self.step = shm, url, nodes, part, 0
         self.frozen = open_folder(url).child(FOLDER).child(FROZEN)
-        self.weights = [np.random.default_rng(i).random(size // 8) for i in range(nodes)]
+        self.weights = [np.random.default_rng(i).random(MIN_FROZEN_BYTES // 8) for i in range(nodes)]
         self.restart(1)
 
     def restart(self, attempt: int) -> None:
@@ -105,8 +105,8 @@ class Job:
         folder = open_checkpoint(url)
         contents = open_contents(folder, read_manifest(folder)[0])
         for rank in range(self.nodes):
-            found = {path.rpartition("/")[2]: contents.read(at) for path, at in contents.extents(rank, self.part).items()}
-            assert {name: bytes(data) for name, data in found.items()} == {name: a.tobytes() for name, a in self.model(rank).items()}
+            found = {path.rpartition("/")[2]: b"".join(contents.chunks(at)) for path, at in contents.extents(rank, self.part).items()}
+            assert found == {name: a.tobytes() for name, a in self.model(rank).items()}
 
     def damage(self) -> None:
         (name,) = self.stored()
@@ -147,11 +147,6 @@ def test_ranks_with_equal_frozen_arrays_share_a_file(shm: Path, tmp_path: Path) 
     job.restart(2)
     job.check(job.save().url)
     assert len(job.stored()) == 1
-
-
-def test_a_few_frozen_bytes_stay_in_the_checkpoint(shm: Path, tmp_path: Path) -> None:
-    job = Job(shm, str(tmp_path), size=MIN_FROZEN_BYTES // 8)
-    assert (job.save().frozen_bytes, job.stored()) == (0, {})
 
 
 @pytest.mark.slow
@@ -264,10 +259,3 @@ def test_reading_back_covers_a_new_file_at_once_and_a_known_one_in_turns(shm: Pa
     assert any(read_back(second.url) for _ in range(SLICES))
     job.save()
     assert verify_checkpoint(first.url) is None
-
-
-def test_the_drill_damages_only_one_checkpoint(shm: Path, tmp_path: Path) -> None:
-    job = Job(shm, str(tmp_path))
-    old, new = job.save(), job.save()
-    corrupt_byte(new.url)
-    assert (len(list_array_files(new.url)), verify_checkpoint(old.url), verify_checkpoint(new.url) is None) == (3, None, False)

@@ -34,7 +34,7 @@ def test_all_processes_get_the_same_fingerprints() -> None:
     assert fingerprint.fingerprint_tensors({0: torch.ones(4)}) == first
 
 
-def test_the_files_stay_few_and_may_hold_anything(tmp_path: Path) -> None:
+def test_only_the_newest_digests_are_kept_even_after_a_damaged_file(tmp_path: Path) -> None:
     NodeFiles(tmp_path).replica_digests(0).write_text('[{"step": "x"}, 1]')
     for step in range(20):
         publish_digest(tmp_path, 0, ReplicaDigest(0, step, 1), {})

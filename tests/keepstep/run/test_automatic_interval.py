@@ -9,13 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from keepstep.frameworks.plain import PlainAdapter
 from keepstep.protocol.node_files import NodeFiles
-from keepstep.protocol.rank_config import read_environment
 from keepstep.protocol.round_files import RoundFiles, RoundVerdict
-from keepstep.protocol.status_page import StatusPage
-from keepstep.run.api import Run
 from keepstep.snapshot.formats.slots import list_snapshots
+from tests.keepstep.local_runs import plain_run
 
 STEP_S = 1.0
 
@@ -47,9 +44,7 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
 
 def count_steps_between_snapshots(shm: Path, part: SlowPart, variables: dict[str, str], parity_s: float = 0.0) -> int:
     """Train, and return the last gap. With ``parity_s``, a round makes each snapshot safe after that time."""
-    StatusPage.create(shm / "board-0", 0, 0)
-    config = read_environment({"KEEPSTEP_SHM": str(shm), **variables})
-    run = Run(config, PlainAdapter())
+    run = plain_run(shm, KEEPSTEP_SNAPSHOT_EVERY="auto", **variables)
     run.restore(part=part)
     saved_steps = []
     for step in range(1, 131):

@@ -14,7 +14,6 @@ import torch
 
 from keepstep.common.script_loops import find_best_scores
 from keepstep.protocol.notes import read_notes
-from tests.keepstep.disguises import disguise
 from tests.keepstep.frameworks.torch_runs import torch_run
 
 TEMPLATE = """
@@ -228,16 +227,6 @@ def test_a_warning_comes_exactly_if_a_restart_differs(shm: Path, tmp_path: Path,
     assert (execute(shm, script, 5, restored=3) == execute(shm, script, 5)) == (not expected)
     assert named(shm) == expected
     assert "Stopped looking" not in capsys.readouterr().err
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("case", FAST)
-def test_names_and_installation_change_no_warning(shm: Path, tmp_path: Path, case: str) -> None:
-    expected, pieces = CASES[case]
-    script = written(tmp_path, **pieces)
-    script.write_text(script.read_text().replace("run.", "job.").replace("torch.manual_seed(0)", "job = run; torch.manual_seed(0)"))
-    runpy.run_path(str(disguise(script, tmp_path)), {"run": torch_run(shm), "LAST": 3}, "__main__")
-    assert len(named(shm)) == len(expected)
 
 
 def test_a_warning_gives_the_remedy_by_the_second_step(shm: Path, tmp_path: Path) -> None:

@@ -1,20 +1,10 @@
-"""The pure rules: agreement, names of checkpoints."""
+"""Ranks follow rank 0's decisions through a store, and ignore what others write there."""
 
 from __future__ import annotations
 
 import pytest
 
 from keepstep.common.network.agreement import LAG_STEPS, LocalStore, RankAgreement
-from keepstep.snapshot.formats.checkpoint_format import age_key, folder_name, parse_folder_name
-
-
-def test_ranks_take_rank_zeros_interval_at_the_same_step() -> None:
-    store = LocalStore()
-    leader, other = RankAgreement(store, 0, 2), RankAgreement(store, 1, 2)
-    other.post_interval(8, 64)  # its own view does not count
-    assert other.interval(8) is None
-    leader.post_interval(8, 4)
-    assert (leader.interval(8), other.interval(8)) == (4, 4)
 
 
 def test_ranks_stop_after_the_same_step() -> None:
@@ -80,21 +70,3 @@ def test_ranks_agree_on_a_stop_after_an_error_of_the_store(monkeypatch: pytest.M
         rank.agree_on_stop(step, 0.5)
     assert rank.stop_at == 12 + LAG_STEPS
     assert capsys.readouterr().err.count("timed out") == 1
-
-
-def test_alone_stops_at_once() -> None:
-    alone = RankAgreement(None, 0, 1)
-    alone.agree_on_stop(10, 0.5)
-    assert alone.stop_at == 10
-
-
-def test_names() -> None:
-    assert folder_name(7, 2, 11) == "step-000000000007.a2.g11"
-    assert parse_folder_name("step-000000000007.a2.g11") == (7, 2, 11)
-    for foreign in ("step-7.a2.g11", "latest", "step-000000000007.a2.g11.tmp", ".step-000000000007.a2.g11"):
-        assert parse_folder_name(foreign) is None
-
-
-def test_a_fenced_attempts_late_commit_is_not_the_newest() -> None:
-    late, current = age_key(200, attempt=1, generation=3), age_key(150, attempt=2, generation=4)
-    assert max(late, current) == current

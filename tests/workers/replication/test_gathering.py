@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from keepstep.data import Batches
 from keepstep.snapshot.formats.slots import SectionKind, copy_path, read_header
 from keepstep.snapshot.reading.reader import open_copies
+from tests.keepstep.conftest import shm as shm  # a fixture
 from tests.keepstep.peer_nodes import own, recover, send_own, shared, trained
 from tests.keepstep.restored import copied
 from tests.workers.make import NOW, group
@@ -41,15 +41,3 @@ def test_one_node_gathers_the_state_of_all_old_ranks(shm: Path, memory: str) -> 
     assert read_header(copy_path(stays.shm, 2, 39)) is None
     drop_reassigned_copies(stays.shm, stays.ranks, after.world_size)
     assert not list(stays.shm.iterdir())
-
-
-def test_a_job_that_has_shrunk_drops_the_same_last_batch(monkeypatch: pytest.MonkeyPatch) -> None:
-    assert len(Batches(26, 12)) == 3
-    monkeypatch.setenv("KEEPSTEP_FULL_WORLD_SIZE", "3")
-    assert len(Batches(26, 12)) == len(Batches(26, 12, rank=0, world_size=3)) == 2
-
-
-def test_more_ranks_skip_a_last_batch_that_is_too_small_for_them() -> None:
-    alone, three = Batches(26, 12), Batches(26, 12, rank=0, world_size=3)
-    three.load_state_dict(alone.state_dict() | {"sample": 24})
-    assert three.remaining() == (1, range(2))

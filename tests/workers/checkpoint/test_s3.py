@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import threading
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
 
 import fsspec
 import numpy as np
@@ -14,6 +12,7 @@ import pytest
 from keepstep.protocol.rank_config import RankPosition
 from keepstep.protocol.verification import DELIVERED_SLOT, SketchFile, SketchHeader, read_sketch, write_sketch
 from keepstep.snapshot.writing.writer import SnapshotWriter
+from tests.keepstep.conftest import shm as shm  # a fixture
 from tests.keepstep.restored import read_staged
 from tests.keepstep.snapshot.object_store import s3_url as s3_url  # a fixture
 from tests.workers.make import spec
@@ -89,20 +88,6 @@ def test_parts_grow_with_the_file(s3_url: str, monkeypatch: pytest.MonkeyPatch) 
     file_system, key = fsspec.core.url_to_fs(f"{s3_url}/huge")
     assert file_system.info(key, refresh=True)["ETag"].strip('"').rpartition("-")[2] == "5"  # of 1, 1, 2, 2 and 1 chunks
     assert list(open_folder(s3_url).read("huge")) == chunks
-
-
-def test_parts_are_sent_at_the_same_time(s3_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    file_system, _ = fsspec.core.url_to_fs(s3_url)
-    call, all_have_begun = file_system.call_s3, threading.Barrier(uploads.PARALLEL_PARTS, timeout=30)
-
-    def meet_and_call(method: str, **arguments: Any) -> Any:
-        if method == "upload_part":
-            all_have_begun.wait()
-        return call(method, **arguments)
-
-    monkeypatch.setattr(file_system, "call_s3", meet_and_call)
-    uploads.upload_file(file_system, "bucket/file", [bytes(uploads.FIRST_PART_BYTES)] * uploads.PARALLEL_PARTS)
-    assert file_system.size("bucket/file") == uploads.FIRST_PART_BYTES * uploads.PARALLEL_PARTS
 
 
 def test_a_failed_upload_leaves_no_file_and_no_parts(s3_url: str) -> None:

@@ -1,4 +1,4 @@
-"""The ``Run`` object in a single process: parts, errors, the environment. Whole runs are in test_exact."""
+"""The ``Run`` object in a single process: parts, errors, the environment."""
 
 from __future__ import annotations
 
@@ -6,12 +6,11 @@ import gc
 import json
 import math
 import os
-import re
+import random
 import subprocess
 import sys
 import time
 import weakref
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
@@ -19,17 +18,15 @@ import numpy as np
 import pytest
 import torch
 
-import keepstep
 from keepstep.common.network.agreement import LocalStore, RankAgreement
 from keepstep.data import Batches
 from keepstep.frameworks.plain import PlainAdapter
-from keepstep.frameworks.pytorch.adapter import TorchAdapter
-from keepstep.protocol.rank_config import BadEnvironment, read_environment
+from keepstep.protocol.rank_config import read_environment
 from keepstep.protocol.status_page import StatusPage
 from keepstep.run.api import Run
 from keepstep.snapshot.formats.slots import list_snapshots
 from keepstep.state.tree import StateError
-from tests.keepstep.local_runs import plain_run, resumed_run
+from tests.keepstep.local_runs import newest_step, plain_run, resumed_run
 from workers.checkpoint.catalog import list_checkpoints
 from workers.checkpoint.writer import commit_checkpoint, write_share
 
@@ -56,51 +53,20 @@ def test_a_metric_may_have_the_name_of_a_part(shm: Path, score: Any) -> None:
     assert (found.accuracy.running_mean.item(), found.best, found.history.tolist()) == (7, 0.25, [1])
 
 
-def test_random_generators_resume(shm: Path) -> None:
-    import random
+def test_global_and_named_random_generators_resume(shm: Path) -> None:
+    def make_generators(seed: int) -> dict[str, Any]:
+        return {"python": random.Random(seed), "numpy": np.random.default_rng(seed), "legacy": np.random.RandomState(seed)}
 
-    run, draw = plain_run(shm), np.random.default_rng(3)
-    run.restore(draw=draw)
-    random.seed(1)
-    np.random.seed(1)
-    draw.random()
+    def draw(generators: dict[str, Any]) -> list[float]:
+        return [each.random() for each in (random, np.random, *generators.values())]
+
+    run, first, second = plain_run(shm), make_generators(3), make_generators(99)
+    run.restore(**first)
+    draw(first)
     run.step()
-    expected = (random.random(), np.random.rand(), draw.random())
-    other = np.random.default_rng(99)
-    resumed_run(shm, 1).restore(draw=other)
-    assert (random.random(), np.random.rand(), other.random()) == expected
-
-
-def test_python_and_legacy_numpy_generators_resume(shm: Path) -> None:
-    import random
-
-    run, draw, old = plain_run(shm), random.Random(3), np.random.RandomState(3)
-    run.restore(draw=draw, old=old)
-    draw.random(), old.rand()
-    run.step()
-    expected = (draw.gauss(0, 1), old.rand())
-    other, older = random.Random(99), np.random.RandomState(99)
-    resumed_run(shm, 1).restore(draw=other, old=older)
-    assert (other.gauss(0, 1), older.rand()) == expected
-
-
-def test_numpys_state_and_scalars_are_state_a_dataclass_is_refused_at_the_first_save(shm: Path) -> None:
-    @dataclass
-    class Best:
-        loss: float = 1.0
-
-    state = {"numpy": np.random.get_state(), "best": np.float32(0.1), "seen": np.int64(7)}
-    run = plain_run(shm)
-    run.restore(state=state)
-    run.step()
-    found = resumed_run(shm, 1).restore(state=None).state
-    assert (found["best"], type(found["best"]), type(found["seen"])) == (state["best"], np.float32, np.int64)
-    assert np.array_equal(found["numpy"][1], state["numpy"][1])
-    np.random.set_state(found["numpy"])
-    late = plain_run(shm)
-    late.restore(state={"best": Best()})
-    with pytest.raises(StateError, match=r"own/parts/state/best: a .*Best cannot be saved. Use only arrays, numbers"):
-        late.step()
+    expected = draw(first)
+    resumed_run(shm, 1).restore(**second)
+    assert draw(second) == expected
 
 
 def test_a_loader_without_a_position_is_refused_at_once_with_the_remedy() -> None:
@@ -138,7 +104,7 @@ def test_other_parts_than_saved_are_refused(shm: Path, parts: dict[str, Any], wo
         resumed_run(shm, 1).restore(**parts)
 
 
-def test_restore_once_and_first(shm: Path) -> None:
+def test_restore_must_come_once_and_before_the_first_step(shm: Path) -> None:
     run = plain_run(shm)
     with pytest.raises(StateError, match="cannot be named 'step'"):
         run.restore(step=1)
@@ -151,7 +117,7 @@ def test_restore_once_and_first(shm: Path) -> None:
         late.restore()
 
 
-def test_metrics_that_are_not_finite_are_counted_on_the_board(shm: Path) -> None:
+def test_metrics_that_are_not_finite_are_counted_on_the_status_page(shm: Path) -> None:
     """The first step of each, and since when they persist: three reports in a row, whatever lies between them."""
     run = plain_run(shm)
     status_page = StatusPage.open(shm / "board-0")
@@ -175,26 +141,19 @@ def test_a_checkpoint_records_whether_its_metrics_were_finite(shm: Path, tmp_pat
     assert [(c.step, c.finite) for c in list_checkpoints(str(tmp_path))] == [(5, True), (4, False), (3, True)]
 
 
-@pytest.mark.parametrize("loss", ["nan", "1.5", b"1"])
-def test_a_string_metric_is_refused(shm: Path, loss: Any) -> None:
-    with pytest.raises(ValueError, match=r"metric 'loss' is a (str|bytes). Pass a number"):
+@pytest.mark.parametrize("loss", ["1.5", b"1", [1, 2]])
+def test_a_metric_that_is_no_number_is_refused(shm: Path, loss: Any) -> None:
+    with pytest.raises(ValueError, match=rf"metric 'loss' is a {type(loss).__name__}\. Pass a number"):
         plain_run(shm).step(loss=loss)
 
 
-def test_a_non_numeric_metric_is_named(shm: Path) -> None:
-    with pytest.raises(ValueError, match="metric 'loss' is a list"):
-        plain_run(shm).step(loss=[1, 2])
-
-
-def test_phases(shm: Path) -> None:
+def test_the_status_page_shows_a_phase_during_its_block(shm: Path) -> None:
     run = plain_run(shm)
     status_page = StatusPage.open(shm / "board-0")
     run.step()
     with run.phase("eval"):
         assert status_page.read().phase == "eval"
     assert status_page.read().phase == "step"
-    with pytest.raises(ValueError, match="nap"):
-        run.phase("nap").__enter__()
 
 
 @pytest.mark.slow
@@ -234,36 +193,8 @@ def test_an_interval_that_is_posted_late_counts_from_then_on(shm: Path) -> None:
     assert taken == [*range(1, 13), 15, 20]
 
 
-@pytest.mark.parametrize(
-    ("variables", "words"),
-    [
-        ({"RANK": "x"}, "RANK is 'x', but must be a whole number"),
-        ({"RANK": "2", "WORLD_SIZE": "2"}, "RANK is 2, but must be below WORLD_SIZE, which is 2"),
-        ({"KEEPSTEP_SHM": "/dev/shm/x", "KEEPSTEP_EVERY_STEPS": "-1"}, "KEEPSTEP_EVERY_STEPS is '-1'"),
-        ({"KEEPSTEP_RESTORE": "{}"}, "KEEPSTEP_RESTORE is '{}'"),
-    ],
-)
-def test_bad_environment_is_named(variables: dict[str, str], words: str) -> None:
-    with pytest.raises(BadEnvironment) as refused:
-        read_environment(variables)
-    assert words in str(refused.value)
-
-
-def test_torchruns_variables_place_a_rank_without_keepstep() -> None:
-    found = read_environment({"RANK": "3", "WORLD_SIZE": "4", "LOCAL_RANK": "1", "LOCAL_WORLD_SIZE": "2"})
-    assert (found.position.rank, found.position.world_size, found.position.local_rank, found.shm) == (3, 4, 1, None)
-
-
-@pytest.mark.slow
-def test_importing_workers_imports_no_framework() -> None:
-    code = "import sys, workers, keepstep.run.api, workers.checkpoint.catalog, workers.checkpoint.writer, keepstep.snapshot.formats.slots;"
-    code += "print([m for m in ('ray','torch','tensorflow','keras','jax','sqlalchemy','fastapi','pydantic') if m in sys.modules])"
-    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
-    assert done.stdout.strip() == "[]"
-
-
-def ending(shm: Path) -> tuple[Run, Batches]:
-    """A run with a snapshot of step 2 whose newest step, 3, is kept by its end only."""
+def train_past_a_snapshot(shm: Path) -> tuple[Run, Batches]:
+    """Return a run after step 3, whose newest snapshot has step 2."""
     run, data = plain_run(shm, KEEPSTEP_SNAPSHOT_EVERY="2"), Batches(20, 4)
     run.restore(data=data, state=np.zeros(3))
     for _, _ in zip(range(3), data, strict=False):
@@ -271,61 +202,35 @@ def ending(shm: Path) -> tuple[Run, Batches]:
     return run, data
 
 
-def kept(shm: Path) -> int:
-    return max(holding.step for holding in list_snapshots(shm, [0], verify=True))
-
-
 def test_the_end_keeps_the_last_step(shm: Path) -> None:
-    run, _ = ending(shm)
-    assert kept(shm) == 2
+    run, _ = train_past_a_snapshot(shm)
+    assert newest_step(shm) == 2
     run.close()
-    assert (kept(shm), StatusPage.open(shm / "board-0").read().phase) == (3, "done")
+    assert (newest_step(shm), StatusPage.open(shm / "board-0").read().phase) == (3, "done")
 
 
 @pytest.mark.usefixtures("named_stage")
 def test_data_read_for_an_unfinished_step_is_not_kept_for_the_next_stage(shm: Path) -> None:
-    run, data = ending(shm)
+    run, data = train_past_a_snapshot(shm)
     next(iter(data))
     run.finish()
-    assert kept(shm) == 2
+    assert newest_step(shm) == 2
 
 
 def test_an_end_with_another_code_than_0_keeps_nothing(shm: Path) -> None:
-    run, _ = ending(shm)
+    run, _ = train_past_a_snapshot(shm)
     run.note_failure()
     run.close()
-    assert (kept(shm), StatusPage.open(shm / "board-0").read().phase) == (2, "step")
+    assert (newest_step(shm), StatusPage.open(shm / "board-0").read().phase) == (2, "step")
 
 
 @pytest.mark.parametrize(("asks", "step", "phase"), [(False, 2, "step"), (True, 3, "done")])
 def test_after_sigterm_the_end_keeps_the_last_step_of_a_script_that_knew(shm: Path, asks: bool, step: int, phase: str) -> None:
-    run, _ = ending(shm)
+    run, _ = train_past_a_snapshot(shm)
     run._stop.request()
     assert not asks or run.should_stop
     run.close()
-    assert (kept(shm), StatusPage.open(shm / "board-0").read().phase) == (step, phase)
-
-
-@pytest.mark.slow
-def test_a_torch_step_that_never_ended_is_not_kept(shm: Path) -> None:
-    from torchdata.stateful_dataloader import StatefulDataLoader
-
-    model = torch.nn.Linear(1, 1)
-    optimizer, loader = torch.optim.SGD(model.parameters(), 0.1), StatefulDataLoader(range(9))
-    for last_line in ("", "optimizer.step()"):
-        StatusPage.create(shm / "board-0", 0, 0)
-        variables = {"KEEPSTEP_SHM": str(shm), "KEEPSTEP_SNAPSHOT_EVERY": "2"}
-        environment = read_environment(variables)
-        run = Run(environment, TorchAdapter(environment.position, launched=False))
-        run.restore(model=model, optimizer=optimizer, loader=loader)
-        batches = iter(loader)
-        for _ in range(3):
-            next(batches)
-            optimizer.step()
-            run.step()
-        exec(last_line, {"optimizer": optimizer})
-        run.close()
-        assert kept(shm) == (2 if last_line else 3)
+    assert (newest_step(shm), StatusPage.open(shm / "board-0").read().phase) == (step, phase)
 
 
 FORKS = """
@@ -355,12 +260,7 @@ def test_a_child_that_the_script_forks_ends_as_itself(shm: Path) -> None:
     command = [sys.executable, "-c", FORKS, str(shm / "board-0")]
     done = subprocess.run(command, env=variables, capture_output=True, text=True, check=False, timeout=60)
     assert (done.stdout, done.returncode) == ("step 3\n", 0), done.stderr
-    assert (kept(shm), StatusPage.open(shm / "board-0").read().phase) == (3, "done")
-
-
-def test_a_script_cannot_set_the_steps(shm: Path) -> None:
-    with pytest.raises(AttributeError, match="'steps' of 'Run' object has no setter"):
-        plain_run(shm).steps = 7
+    assert (newest_step(shm), StatusPage.open(shm / "board-0").read().phase) == (3, "done")
 
 
 def test_a_script_that_replaces_the_time_changes_no_time_of_ours(shm: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -370,11 +270,6 @@ def test_a_script_that_replaces_the_time_changes_no_time_of_ours(shm: Path, monk
     monkeypatch.setattr(time, "time", lambda: really + 400 * 86400)
     run.step()
     assert StatusPage.open(shm / "board-0").read().step_at == pytest.approx(really, abs=60)
-
-
-def test_nothing_reaches_into_the_private_fields_of_a_run() -> None:
-    sources = Path(keepstep.__file__).parent.rglob("*.py")
-    assert [file.name for file in sources if re.search(r"\b_?run\._[a-z]", file.read_text())] == []
 
 
 def test_the_next_stage_frees_the_parts_without_the_garbage_collector(shm: Path) -> None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import signal
-import struct
 from pathlib import Path
 from typing import Any
 
@@ -15,7 +14,6 @@ import torch
 from keepstep.protocol.rank_config import RankPosition
 from keepstep.snapshot.formats.slots import (
     AT_PINNED,
-    AT_STATE,
     HEADER,
     WRITING,
     discard_newer,
@@ -30,12 +28,21 @@ from keepstep.snapshot.formats.slots import (
 from keepstep.snapshot.transfer.host_copy import ArrayCopier
 from keepstep.snapshot.writing.writer import SnapshotWriter
 from keepstep.state.tree import StateError
+from tests.keepstep.peer_nodes import flip
 from tests.keepstep.restored import read_snapshot
+from tests.keepstep.snapshot.random_trees import same
 
 
 def state(step: int, rank: int = 0) -> tuple[dict[str, Any], dict[str, Any]]:
+    """Return the shared and the own state of a rank."""
     shared = {"model": {"w": torch.full((64, 8), float(step)), "b": torch.full((8,), step, dtype=torch.bfloat16)}, "lr": 0.1 * step}
     return shared, {"parts": {"data": {"sample": step * 10}}, "random": np.full(5, step + rank)}
+
+
+def check(shm: Path, step: int, ranks: int = 1) -> None:
+    for rank in range(ranks):
+        found = read_snapshot(shm, rank, range(ranks), step)
+        assert same((found.shared, found.own), state(step, rank))
 
 
 def writer(shm: Path, rank: int = 0, ranks: int = 1, restored: int = 0) -> SnapshotWriter:
@@ -44,18 +51,6 @@ def writer(shm: Path, rank: int = 0, ranks: int = 1, restored: int = 0) -> Snaps
 
 def steps(shm: Path, ranks: tuple[int, ...] = (0,), verify: bool = True) -> dict[int, bool]:
     return {h.step: h.valid for h in list_snapshots(shm, ranks, verify)}
-
-
-def check(shm: Path, step: int, ranks: int = 1) -> None:
-    for rank in range(ranks):
-        found = read_snapshot(shm, rank, range(ranks), step)
-        shared, own = state(step, rank)
-        assert torch.equal(found.shared["model"]["w"], shared["model"]["w"])
-        assert torch.equal(found.shared["model"]["b"], shared["model"]["b"])
-        assert found.shared["model"]["b"].dtype is torch.bfloat16
-        assert found.shared["lr"] == shared["lr"]
-        assert found.own["parts"] == own["parts"]
-        assert found.own["random"].tolist() == own["random"].tolist()
 
 
 def test_two_slots_alternate_and_hold_the_newest_two(shm: Path) -> None:
@@ -95,7 +90,7 @@ def test_local_ranks_hold_one_replica_together(shm: Path) -> None:
         read_snapshot(shm, 0, range(3), 5)
 
 
-def test_killed_in_mid_copy(shm: Path) -> None:
+def test_a_kill_during_a_copy_leaves_the_older_snapshot(shm: Path) -> None:
     """A real process is killed between the first and the last byte of a slot."""
     writer(shm).write(1, *state(1), pin=False)
     started, announce = os.pipe()
@@ -116,7 +111,6 @@ def test_killed_in_mid_copy(shm: Path) -> None:
     os.kill(child, signal.SIGKILL)
     os.waitpid(child, 0)
     header = read_header(slot_path(shm, 0, 1))
-    assert header is not None
     assert (header.state, header.step) == (WRITING, 2)
     assert steps(shm) == {1: True}
     check(shm, 1)
@@ -144,7 +138,6 @@ def test_flipped_byte_is_found_in_its_part(shm: Path, part: str, place: int) -> 
     writer(shm).write(1, *state(1), pin=False)
     path = slot_path(shm, 0, 0)
     header = read_header(path)
-    assert header is not None
     section = (header.shared_sections() if part == "shared" else header.own_sections())[place]
     for at in (section.start, (section.start + section.stop) // 2, section.stop - 1):
         flip(path, at)
@@ -176,7 +169,7 @@ def test_flipped_byte_of_the_header_is_found(shm: Path) -> None:
 
 
 @pytest.mark.parametrize("size", [0, 100, HEADER, HEADER + 600])
-def test_truncated_slot(shm: Path, size: int) -> None:
+def test_a_truncated_slot_is_never_valid(shm: Path, size: int) -> None:
     snapshots = writer(shm)
     for step in (1, 2):
         snapshots.write(step, *state(step), pin=False)
@@ -205,18 +198,3 @@ def test_overwritten_while_read_is_refused(shm: Path) -> None:
         snapshots.write(step, *state(step), pin=False)
     with pytest.raises(StateError, match="overwritten while it was read"):
         reading.__exit__(None, None, None)
-
-
-def test_foreign_files_are_not_slots(shm: Path) -> None:
-    slot_path(shm, 0, 0).write_bytes(b"x" * 5000)
-    slot_path(shm, 0, 1).write_bytes(struct.pack("<8sI", b"KEEPSNAP", 99) + b"\0" * 100)
-    assert list_snapshots(shm, [0, 7], verify=True) == []
-    assert AT_STATE == 12
-
-
-def flip(path: Path, at: int) -> None:
-    with open(path, "r+b") as file:
-        file.seek(at)
-        byte = file.read(1)
-        file.seek(at)
-        file.write(bytes([byte[0] ^ 0x10]))

@@ -48,7 +48,7 @@ ROUNDED = UPDATE + NOISE / 256
         ({}, "unverified", "changed nothing"),
     ],
 )
-def test_verdicts(repeated: StateSample, verification: str, text: str) -> None:
+def test_a_repeated_step_gets_its_verdict(repeated: StateSample, verification: str, text: str) -> None:
     result = compare_step(BEFORE, make_sample(), repeated)
     assert result.verification == verification
     assert text in result.detail
@@ -61,7 +61,9 @@ def test_a_step_without_an_update_proves_nothing() -> None:
 def test_rounding_elsewhere_does_not_excuse_a_scalar() -> None:
     pairs = (BEFORE, 0.0), (make_sample(), 0.01), (make_sample(ROUNDED, ROUNDED), -5.0)
     before, first, repeated = (sample | {"alpha": SampleReading(ReadingKind.WEIGHT, value)} for sample, value in pairs)
-    assert compare_step(before, first, repeated)[::2] == ("unverified", "alpha")
+    verification, detail = compare_step(before, first, repeated)
+    assert verification == "unverified"
+    assert detail.startswith("differs in alpha")
 
 
 def test_weights_without_an_update_are_named() -> None:

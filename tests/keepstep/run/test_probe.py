@@ -28,13 +28,11 @@ from keepstep.system.free_memory import free_bytes
 from tests.keepstep.warm import Warm
 from tests.machine_speed import limit_cpu_time
 
-LONG = pytest.mark.exhaustive
-
 
 @pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("framework", "ranks"),
-    [("pytorch", 2), ("plain", 1), ("plain", 3), pytest.param("jax", 2, marks=LONG), pytest.param("tensorflow", 2, marks=LONG)],
+    [("pytorch", 2), ("plain", 1), ("plain", 3), ("jax", 2), ("tensorflow", 2)],
 )
 def test_the_probe_as_a_job(request: pytest.FixtureRequest, shm: Path, tmp_path: Path, framework: str, ranks: int) -> None:
     (work := tmp_path / "work").mkdir()

@@ -8,18 +8,14 @@ import threading
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
 import pytest
 
-from keepstep.common.progress import PROGRESS
-from keepstep.protocol.node_files import NodeFiles
-from keepstep.protocol.rank_config import RankPosition, RestoreConfig
-from keepstep.protocol.report import RankPhase, Source
-from keepstep.protocol.status_page import StatusPage
-from keepstep.run.stages.restore import read_state, resize_stages
+from keepstep.protocol.rank_config import RankPosition
+from keepstep.protocol.report import Source
+from keepstep.run.stages.restore import resize_stages
 from keepstep.snapshot.formats.slots import SectionKind, copy_path
 from keepstep.snapshot.reading.reader import open_copies
 from keepstep.snapshot.writing.writer import SnapshotWriter
@@ -27,22 +23,17 @@ from keepstep.state.parts import get_random_state
 from keepstep.state.rank_local import RankLocalState
 from keepstep.state.saved_arrays import ReadBatch, load_tree
 from keepstep.state.shards import ShardBox, make_sharded_node, read_box
-from keepstep.state.tree import StateError, StateUnavailable
+from keepstep.state.tree import StateUnavailable
+from tests.keepstep.conftest import shm as shm  # a fixture
 from tests.keepstep.local_runs import store_checkpoint
 from tests.keepstep.peer_nodes import PER_NODE, Node, connected, recover
 from tests.workers.local_agents import led, led_spec
-from tests.workers.make import GENERATION, NOTHING, NOW, group, spec
-from tests.workers.make import rank as rank_report
-from workers.agent.ranks.rank_reports import StepTimeWindow
-from workers.agent.ranks.watched_rank import WatchedRank
+from tests.workers.make import NOW, group, spec
 from workers.checkpoint.catalog import stage_checkpoint
-from workers.checkpoint.staged_share import assign_old_ranks
 from workers.checkpoint.writer import commit_checkpoint, write_share
-from workers.contract.agent_messages import CatalogEntry, LaunchOrder, RestoreOrder
-from workers.coordinator.peer_addresses import build_launch_orders
+from workers.contract.agent_messages import RestoreOrder
 from workers.policy.model.actions import StageCheckpoint
 from workers.policy.model.states import Restoring
-from workers.policy.recovery.restore_choice import _build_restore_order
 from workers.replication import resize_shares
 from workers.replication.channel import PeerChannel
 from workers.replication.copies import convert_slots_to_copies
@@ -57,16 +48,15 @@ assert keepstep.start().restore(state={"w": np.zeros(9)}, elastic=True).state["w
 """
 
 
-def train(nodes: list[Node], count: int, equal: int = 1) -> None:
-    """Take snapshots of step 5 on ``count`` nodes. ``equal``: elements of an array that each rank has, and that only the last changes."""
+def train(nodes: list[Node], count: int) -> None:
+    """Take snapshots of step 5 on ``count`` nodes."""
     rows = len(WHOLE) // (count * PER_NODE)
     for node in nodes[:count]:
         node.adopt(spec(count, processes_per_node=PER_NODE))
         node.train_from(0)
         for rank, writer in zip(node.ranks, node.writers, strict=True):
             shard = make_sharded_node(WHOLE.shape, ["S(0)"], (rank * rows, 0), WHOLE[rank * rows : (rank + 1) * rows])
-            parts = {"w": shard, "equal": np.ones(abs(equal)) * (1 + (equal < 0 and rank == count * PER_NODE - 1))}
-            writer.write(5, {"a": np.arange(3), "b": np.arange(4)}, RankLocalState(parts, elastic=True).tree(), pin=False)
+            writer.write(5, {"a": np.arange(3), "b": np.arange(4)}, RankLocalState({"w": shard}, elastic=True).tree(), pin=False)
 
 
 def resize(nodes: list[Node], before: int, after: int) -> None:
@@ -145,17 +135,6 @@ def test_nodes_and_ranks_take_about_their_share(
                 assert sum(received) < WHOLE.nbytes // world_size + SLACK
 
 
-@pytest.mark.parametrize("equal", [100_000, -100_000])
-def test_large_arrays_are_compared_where_they_are(shm: Path, received: list[int], equal: int) -> None:
-    with connected(shm, 3) as nodes:
-        train(nodes, 3, equal)
-        resize(nodes, 3, 2)
-        received.clear()
-        with relays(nodes[:2], 6), pytest.raises(StateError, match="at equal differs") if equal < 0 else contextlib.nullcontext():
-            parts_of(nodes[0], "copies-5", 0, 4)
-    assert 0 < sum(received) < SLACK
-
-
 @pytest.mark.parametrize("fault", ["a block does not match its checksum", "the copy of rank 2 is gone", "cannot be reached"])
 def test_a_holder_that_fails_is_not_the_fault_of_the_script(shm: Path, monkeypatch: pytest.MonkeyPatch, fault: str) -> None:
     monkeypatch.setattr(resize_shares, "UNREACHABLE_S", -1.0)
@@ -173,42 +152,6 @@ def test_a_holder_that_fails_is_not_the_fault_of_the_script(shm: Path, monkeypat
                 ports.close()
             with pytest.raises(StateUnavailable, match=fault):
                 load_tree(shards)
-
-
-@pytest.mark.parametrize(("saved_by", "world_size"), [(1, 6), (6, 6), (8, 6), (5, 6), (100, 6)])
-def test_each_rank_of_a_checkpoint_is_in_one_share(saved_by: int, world_size: int) -> None:
-    shares = [assign_old_ranks([first, first + 1], world_size, saved_by) for first in range(0, world_size, 2)]
-    assert [rank for share in shares for rank in share] == list(range(saved_by))
-    assert saved_by != world_size or shares == [[0, 1], [2, 3], [4, 5]]
-
-
-@pytest.mark.parametrize(("saved_by", "holders"), [(2, 0), (3, 2)])
-def test_only_a_resize_gives_each_node_the_ports_of_all(shm: Path, saved_by: int, holders: int) -> None:
-    restore = _build_restore_order(group(Restoring(NOW - 10), given=spec(2)), CatalogEntry("url", 5, world_size=saved_by))
-    with connected(shm, 2) as nodes:
-        orders = build_launch_orders(LaunchOrder(1, restore, 6, "127.0.0.1", 1, False), spec(2), [node.port for node in nodes])
-    assert [len(order.holders) for order in orders] == [holders] * 2
-
-
-def test_each_old_rank_is_a_sign_of_life(shm: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    with connected(shm, 3) as nodes:
-        train(nodes, 3)
-        resize(nodes, 3, 2)
-        status_page = StatusPage.create(NodeFiles(nodes[0].shm).status_page(0), GENERATION, 1)
-        status_page.phase(RankPhase.RESTORE)
-        monkeypatch.setattr(PROGRESS, "_status_page", status_page)
-        watched = WatchedRank(
-            rank_report(0, pid=None), LaunchOrder(GENERATION, NOTHING, 6, "", 1, False), StepTimeWindow(), nodes[0].shm, []
-        )
-        watched.read_status_page()
-        before, config = (
-            watched.liveness.last_report,
-            SimpleNamespace(shm=nodes[0].shm, position=RankPosition(0, 4, 0, PER_NODE, GENERATION)),
-        )
-        with relays(nodes[:2], 6):
-            assert len(list(read_state(config, RestoreConfig(5, Source.PEER, None, 6)).ranks)) == 6  # type: ignore[arg-type]
-        watched.read_status_page()
-    assert (status_page.read().progress, watched.liveness.last_report != before) == (6, True)
 
 
 @pytest.mark.slow

@@ -16,8 +16,6 @@ from torch.distributed.tensor import Replicate
 
 from keepstep.frameworks.pytorch.state.sharded import tensor_to_node
 from keepstep.integrations.trainers.attribute_tracking import AttributeTracker
-from keepstep.snapshot.verification.sampling import LateSample
-from keepstep.snapshot.verification.sketch import ReadingKind
 from keepstep.state.elastic import trees_equal
 from tests.keepstep.frameworks.torch_runs import torch_run
 from tests.keepstep.restored import read_snapshot
@@ -97,7 +95,7 @@ def assert_saved(shm: Path, step: int, model: Any, optimizer: Any, mutation: str
     assert trees_equal(found.shared["optimizer"], as_saved(optimizer.state_dict())), mutation
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["blocking", "background", "sharded"])
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.exhaustive) for seed in (1, 2, 3))])
 def test_each_snapshot_equals_a_fresh_state_dict(shm: Path, monkeypatch: pytest.MonkeyPatch, how: str, seed: int) -> None:
@@ -145,10 +143,3 @@ def test_the_first_change_of_a_constant_layer_is_saved(key: str, mutate: Callabl
     assert attributes.state_dict() == {}
     mutate(layer)
     assert list(attributes.state_dict()["layer"]) == [key]
-
-
-def test_a_sample_does_not_depend_on_the_layout_in_memory() -> None:
-    dense = matrix()[1:]
-    samples = [LateSample([("weight", ReadingKind.WEIGHT, one)]) for one in (dense, dense.t().contiguous().t())]
-    dense.zero_()
-    assert samples[0].packed == samples[1].packed

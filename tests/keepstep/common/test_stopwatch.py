@@ -1,4 +1,4 @@
-"""Step times on their way from the stopwatch over the status page to the window of recent times."""
+"""Step times on their way from the stopwatch to the status page."""
 
 from __future__ import annotations
 
@@ -9,7 +9,6 @@ from pathlib import Path
 from keepstep.common.stopwatch import COMMUNICATION, DATA_WAIT, StepStopwatch
 from keepstep.protocol.report import RankPhase, StepTimes
 from keepstep.protocol.status_page import StatusPage
-from workers.agent.ranks.rank_reports import WINDOW_S, StepTimeWindow
 
 
 def test_each_second_counts_once() -> None:
@@ -43,28 +42,3 @@ def test_readers_see_only_valid_times_of_finished_steps(tmp_path: Path) -> None:
     assert status_page.read().times == StepTimes(1, 9, None, 1, 2, 3, 0)
     status_page.finish_step(8, 2.0)
     assert status_page.read().times is None
-
-
-def test_the_window_forgets_a_healthy_month() -> None:
-    month = 30 * 86400
-    window = StepTimeWindow().moved_to(StepTimes(month, month, 0.0))
-    for second in range(1, 1000):
-        window = window.moved_to(StepTimes(month + second, month + second, second / 2))
-        assert window.recent is not None
-        if second >= WINDOW_S:
-            assert WINDOW_S <= window.recent.seconds <= 2 * WINDOW_S
-            assert window.recent.data_wait == window.recent.seconds / 2
-
-
-def test_the_window_keeps_enough_slow_steps() -> None:
-    window = StepTimeWindow()
-    for step in range(20, 100):
-        window = window.moved_to(StepTimes(step, step * 600))
-        assert window.recent is not None
-        assert 20 <= window.recent.steps <= 40
-
-
-def test_times_from_before_a_restart_last_until_there_are_enough_new_ones() -> None:
-    before, after = StepTimes(50, 5), StepTimes(20, 9)
-    window = StepTimeWindow(before).moved_to(None).moved_to(StepTimes(19, 8))
-    assert (window.recent, window.moved_to(after).recent) == (before, after)
