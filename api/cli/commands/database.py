@@ -24,14 +24,12 @@ def upgrade(as_json: AsJson = False, state_dir: StateDir = None) -> None:
     settings = load_settings(state_dir)
     prepare_state_dir(settings.state_dir)
     revision = maintenance.upgrade_database(settings)
-    if as_json:
-        show.print_json({"upgraded_to": revision})
-    else:
-        show.print_line(
-            "the database is already up to date"
-            if revision is None
-            else f"upgraded the database to {revision}"
-        )
+    sentence = (
+        "the database is already up to date"
+        if revision is None
+        else f"upgraded the database to {revision}"
+    )
+    show.print_result({"upgraded_to": revision}, sentence, as_json)
 
 
 def check(as_json: AsJson = False, state_dir: StateDir = None) -> None:
@@ -41,10 +39,11 @@ def check(as_json: AsJson = False, state_dir: StateDir = None) -> None:
     from orchestrator import maintenance
 
     differences = maintenance.find_database_drift(load_settings(state_dir))
-    if as_json:
-        show.print_json({"differences": differences})
-    else:
-        show.print_line("\n".join(differences) or "the tables match this version")
+    show.print_result(
+        {"differences": differences},
+        "\n".join(differences) or "the tables match this version",
+        as_json,
+    )
     if differences:
         raise typer.Exit(1)
 
@@ -61,10 +60,7 @@ def backup(
 
     _clean_up_on_sigterm()
     rows = backups.back_up_database(load_settings(state_dir), file)
-    if as_json:
-        show.print_json({"file": str(file), "rows": rows})
-    else:
-        show.print_line(f"wrote {rows:,} rows to {file}")
+    show.print_result({"file": str(file), "rows": rows}, f"wrote {rows:,} rows to {file}", as_json)
 
 
 def restore(

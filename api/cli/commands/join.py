@@ -103,10 +103,9 @@ def join(
         _run_member(folder, as_json, has_token=url is not None)
         return
     head = node_service.install_node_service(folder, _node_environment(), say)
-    if as_json:
-        show.print_json({"cluster": head})
-    else:
-        show.print_line(f"this machine has joined {head}, and rejoins at each boot")
+    show.print_result(
+        {"cluster": head}, f"this machine has joined {head}, and rejoins at each boot", as_json
+    )
 
 
 def _choose_service_folder(state_dir_option: Path | None) -> Path:

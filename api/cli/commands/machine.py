@@ -246,12 +246,11 @@ def record(
             output.write(
                 yaml.safe_dump([frame], sort_keys=False, default_flow_style=None, width=140)
             )
-    if as_json:
-        show.print_json({"file": str(file)})
-    else:
-        show.print_line(
-            f"wrote {file}; to play it, copy it to devices/NODE.yaml in the server's state folder"
-        )
+    show.print_result(
+        {"file": str(file)},
+        f"wrote {file}; to play it, copy it to devices/NODE.yaml in the server's state folder",
+        as_json,
+    )
 
 
 def _announce_start(as_json: bool) -> None:

@@ -97,17 +97,16 @@ def login(
     with closing(HttpTransport(address, secret, trusted_certificate)) as transport:
         me: User = transport.get("/me")
     discovery.store_login(discovery.state_folder(state_dir), address, secret, trusted_certificate)
-    if as_json:
-        show.print_json({**me, "server": address})
-    else:
-        show.print_line(f"You are {_describe_user(me)} at {address}.")
+    show.print_result(
+        {**me, "server": address}, f"You are {_describe_user(me)} at {address}.", as_json
+    )
 
 
 @user.command()
 def logout(as_json: AsJson = False, state_dir: StateDir = None) -> None:
     """Forget the stored server and token. The token stays valid until it is revoked."""
     (discovery.state_folder(state_dir) / discovery.LOGIN_FILE).unlink(missing_ok=True)
-    _print_result("No login is stored now.", as_json)
+    show.print_done("No login is stored now.", as_json)
 
 
 def _describe_user(account: User) -> str:
@@ -119,13 +118,6 @@ def _show_warning(changed: ChangedUser) -> None:
     warning = changed["warning"]
     if warning:
         show.print_remark(f"warning: {warning}")
-
-
-def _print_result(text: str, as_json: bool) -> None:
-    if as_json:
-        show.print_json({"message": text})
-    else:
-        show.print_line(text)
 
 
 @user.command("add")
@@ -193,10 +185,7 @@ def set_user(
     """Change a user's role, or replace their projects."""
     changed = connect(state_dir, reason).change_user(name, role, projects or ())
     _show_warning(changed)
-    if as_json:
-        show.print_json(changed)
-    else:
-        show.print_line(f"The user is now {_describe_user(changed)}.")
+    show.print_result(changed, f"The user is now {_describe_user(changed)}.", as_json)
 
 
 @user.command("remove")
@@ -208,7 +197,7 @@ def remove_user(
 ) -> None:
     """Remove a user with their tokens and personal targets. Their jobs go on."""
     connect(state_dir, reason).remove_user(name)
-    _print_result(f"User {name} is removed.", as_json)
+    show.print_done(f"User {name} is removed.", as_json)
 
 
 @token.command("add")
@@ -271,7 +260,7 @@ def revoke_token(
 ) -> None:
     """End a token at once, with its sessions and login links."""
     connect(state_dir, reason).revoke_token(token_id)
-    _print_result(f"Token {token_id} is revoked.", as_json)
+    show.print_done(f"Token {token_id} is revoked.", as_json)
 
 
 @user.command()

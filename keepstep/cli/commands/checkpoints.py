@@ -99,10 +99,9 @@ def checkpoints(
         "unpin": client.unpin_checkpoint,
     }
     checkpoint = requests_by_verb[verb](job, step)
-    if as_json:
-        show.print_json(checkpoint)
-    else:
-        show.print_line(f"step {checkpoint['step']}: {_describe_state(checkpoint)}")
+    show.print_result(
+        checkpoint, f"step {checkpoint['step']}: {_describe_state(checkpoint)}", as_json
+    )
     if verb == "verify" and checkpoint["problem"]:
         raise typer.Exit(1)
 

@@ -602,10 +602,9 @@ def _require_job_or_labels(job: Sequence[str] | None, labels: list[str] | None) 
 
 
 def _print_affected_jobs(job_ids: Sequence[str], summary: str, as_json: bool) -> None:
-    if as_json:
-        show.print_json({"job_ids": job_ids})
-    else:
-        show.print_line(f"{summary} {format_quantity(len(job_ids), 'job')}")
+    show.print_result(
+        {"job_ids": job_ids}, f"{summary} {format_quantity(len(job_ids), 'job')}", as_json
+    )
 
 
 def suspend(
@@ -686,12 +685,10 @@ def _print_request_result(
 
     If the job is already in ``goal_state``, there was nothing to do, and its message says why.
     """
-    if as_json:
-        show.print_json(job)
-    elif job["state"] == goal_state:
-        show.print_line(f"{job['id']} {job['state']}: {job['message']}")
+    if job["state"] == goal_state:
+        show.print_result(job, f"{job['id']} {job['state']}: {job['message']}", as_json)
     else:
-        show.print_line(f"{job['id']}: {summary} {job['state']}")
+        show.print_result(job, f"{job['id']}: {summary} {job['state']}", as_json)
 
 
 def delete(
@@ -711,10 +708,7 @@ def delete(
         _print_affected_jobs(client.delete_all(labels or (), project), "deleted", as_json)
         return
     client.delete(job)
-    if as_json:
-        show.print_json({"deleted": job})
-    else:
-        show.print_line(f"deleted {job}")
+    show.print_result({"deleted": job}, f"deleted {job}", as_json)
 
 
 def wait(
@@ -785,7 +779,4 @@ def drill(
 ) -> None:
     """Inject a real fault into a running job. Use this to test that it recovers."""
     result = connect(state_dir).drill(job, fault, rank)
-    if as_json:
-        show.print_json(result)
-    else:
-        show.print_line(result["message"])
+    show.print_result(result, result["message"], as_json)

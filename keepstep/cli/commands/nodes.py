@@ -297,10 +297,7 @@ def reset_breaker(
 ) -> None:
     """Let KeepStep cordon nodes again after an alarm."""
     cluster = connect(state_dir).reset_breaker(reason)
-    if as_json:
-        show.print_json(cluster)
-    else:
-        show.print_line("KeepStep cordons sick nodes again.")
+    show.print_result(cluster, "KeepStep cordons sick nodes again.", as_json)
 
 
 def _print_cluster_warnings(items: Sequence[Node], alarms: Sequence[Alarm]) -> None:

@@ -149,10 +149,7 @@ def remove_project(
 ) -> None:
     """Remove a project that has neither jobs nor members. Only for admins."""
     connect(state_dir, reason).remove_project(name)
-    if as_json:
-        show.print_json({"message": f"Project {name} is removed."})
-    else:
-        show.print_line(f"Project {name} is removed.")
+    show.print_done(f"Project {name} is removed.", as_json)
 
 
 def _print_projects(projects: Sequence[Project]) -> None:

@@ -79,14 +79,8 @@ def send_test(
 ) -> None:
     """Send a test notification. The exit code is 1 if the target does not accept it."""
     result = connect(state_dir, reason).test_target(name)
-    if as_json:
-        show.print_json(result)
-    else:
-        show.print_line(
-            f"Target {name} accepted the test notice."
-            if result["sent"]
-            else f"Target {name} failed: {result['error']}."
-        )
+    outcome = "accepted the test notice" if result["sent"] else f"failed: {result['error']}"
+    show.print_result(result, f"Target {name} {outcome}.", as_json)
     if not result["sent"]:
         raise typer.Exit(1)
 
@@ -100,10 +94,7 @@ def remove_target(
 ) -> None:
     """Remove a target, and the notifications that wait for it."""
     connect(state_dir, reason).remove_target(name)
-    if as_json:
-        show.print_json({"message": f"Target {name} is removed."})
-    else:
-        show.print_line(f"Target {name} is removed.")
+    show.print_done(f"Target {name} is removed.", as_json)
 
 
 def _print_targets(targets: Sequence[Target]) -> None:

@@ -109,6 +109,19 @@ def print_line(text: str) -> None:
     print("\n".join(wrap_text(escape_controls(text), _terminal_width(sys.stdout), INDENT)))
 
 
+def print_result(answer: Any, sentence: str, as_json: bool) -> None:
+    """Print a command's result to stdout: ``answer`` as JSON, or else ``sentence``."""
+    if as_json:
+        print_json(answer)
+    else:
+        print_line(sentence)
+
+
+def print_done(sentence: str, as_json: bool) -> None:
+    """Print the result of a command that has no answer to show."""
+    print_result({"message": sentence}, sentence, as_json)
+
+
 def print_table(
     columns: Sequence[str], rows: Iterable[Sequence[Any]], cut: Iterable[str] = ()
 ) -> None:
