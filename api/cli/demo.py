@@ -34,6 +34,7 @@ from api.cli.temporary_server import (
 from keepstep.cli.output.terminal import escape_controls, raw_stream
 from keepstep.client.client import Client
 from keepstep.client.submission import job_file
+from keepstep.common.formatting.units import format_quantity
 from keepstep.schemas import Incident
 
 # The wheel has its own copy. In a checkout, the example lies at the top.
@@ -328,6 +329,4 @@ def escape_markup(text: str) -> str:
 
 
 def _format_steps(count: int | None) -> str:
-    if count is None:
-        return "an unknown number of steps"
-    return "1 step" if count == 1 else f"{count} steps"
+    return "an unknown number of steps" if count is None else format_quantity(count, "step")

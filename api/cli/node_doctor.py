@@ -11,7 +11,7 @@ from api.cli.service import systemd, units
 from api.joining import membership
 from api.joining.join_client import check_mount
 from keepstep.client.client import Client
-from keepstep.client.discovery import read_server_record
+from keepstep.client.discovery import MEMBERSHIP_FILE, read_server_record
 from keepstep.client.errors import ClientError, SettingsError
 from keepstep.common.formatting.units import format_names
 from keepstep.schemas import Node
@@ -81,7 +81,7 @@ def _is_well(node: Node) -> bool:
 
 
 def has_joined(settings: ServerSettings) -> bool:
-    return (settings.state_dir / membership.FILE).exists()
+    return (settings.state_dir / MEMBERSHIP_FILE).exists()
 
 
 def examine_member(settings: ServerSettings) -> list[Finding]:

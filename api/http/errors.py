@@ -11,7 +11,7 @@ import logging
 from collections.abc import Mapping, Sequence
 from typing import Any, get_args
 
-from fastapi import FastAPI, Request
+from fastapi import Request
 from fastapi.exceptions import RequestValidationError
 from fastapi.responses import JSONResponse
 from starlette.exceptions import HTTPException
@@ -265,9 +265,3 @@ HANDLERS: dict[type[Exception], Any] = {
     **dict.fromkeys(get_args(ExpectedError), _handle_expected),
     Exception: _handle_unexpected,
 }
-
-
-def install_error_handlers(app: FastAPI) -> None:
-    """Register a handler for every exception."""
-    for kind, handler in HANDLERS.items():
-        app.add_exception_handler(kind, handler)

@@ -20,7 +20,6 @@ from orchestrator.cluster.processes.ray_node import MachineOptions
 from orchestrator.state_folder import prepare_state_dir
 from workers.system.private_files import lock_file, replace_private
 
-FILE = MEMBERSHIP_FILE
 LOCK = "node.lock"
 
 
@@ -48,13 +47,13 @@ class StoredMembership(BaseModel):
 def save_membership(state_dir: Path, membership: StoredMembership) -> None:
     """Replace the membership atomically. Raises SettingsError."""
     with hold_node_lock(state_dir):
-        replace_private(state_dir / FILE, membership.model_dump_json().encode())
+        replace_private(state_dir / MEMBERSHIP_FILE, membership.model_dump_json().encode())
 
 
 def load_membership(state_dir: Path) -> StoredMembership:
     """Read this machine's saved membership. Raises SettingsError."""
     try:
-        member = StoredMembership.model_validate_json((state_dir / FILE).read_bytes())
+        member = StoredMembership.model_validate_json((state_dir / MEMBERSHIP_FILE).read_bytes())
     except FileNotFoundError:
         raise SettingsError(
             f"this machine has not joined a cluster with the state folder {state_dir}; "
@@ -62,13 +61,14 @@ def load_membership(state_dir: Path) -> StoredMembership:
         ) from None
     except ValidationError:  # its text would show the token
         raise SettingsError(
-            f"{state_dir / FILE} is damaged, so this machine must join again; {GET_A_NEW_LINE}"
+            f"{state_dir / MEMBERSHIP_FILE} is damaged, so this machine must join again; "
+            f"{GET_A_NEW_LINE}"
         ) from None
     # The folder may be shared between machines. A host name or a machine id may change at a boot,
     # so the file is another machine's only if both differ.
     if member.host_name != socket.gethostname() and member.machine_id != read_machine_id():
         raise SettingsError(
-            f"{state_dir / FILE} belongs to the machine {member.host_name}. "
+            f"{state_dir / MEMBERSHIP_FILE} belongs to the machine {member.host_name}. "
             "This one must join by itself, with its own --state-dir if they share that folder; "
             f"{GET_A_NEW_LINE}"
         )

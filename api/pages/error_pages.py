@@ -21,7 +21,7 @@ RELOAD_S = 5
 
 
 def install_error_pages(app: FastAPI) -> None:
-    """Wrap every error handler of the REST API."""
+    """Register the error handlers of the REST API, wrapped so that a browser gets a page."""
     for kind, handler in errors.HANDLERS.items():
         app.add_exception_handler(kind, partial(_render_error, handler))
 

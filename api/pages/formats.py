@@ -53,10 +53,6 @@ def money(amount: float | None, currency: str = "USD") -> str:
     return format_money_with_sign(amount, currency)
 
 
-def duration(seconds: float | None) -> str:
-    return format_duration(seconds)
-
-
 def to_local_time(at: float) -> datetime:
     """Return a Unix time in the reader's zone."""
     return datetime.fromtimestamp(min(at, LAST_TIME), ZONE.get())
@@ -96,4 +92,5 @@ def ago(at: float | None, now: float) -> str:
     if at is None:
         return ""
     distance = round(now - at, 0)
-    return f"{duration(abs(distance))} ago" if distance >= 0 else f"in {duration(-distance)}"
+    duration = format_duration(abs(distance))
+    return f"{duration} ago" if distance >= 0 else f"in {duration}"

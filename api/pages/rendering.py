@@ -12,7 +12,7 @@ from api.http.path_prefix import PATH_PREFIX
 from api.pages import assets, formats
 from api.security import auth, sessions
 from keepstep.common.formatting.speed import format_speed
-from keepstep.common.formatting.units import format_amount
+from keepstep.common.formatting.units import format_amount, format_duration
 from orchestrator.accounts.model.permissions import Permission
 from orchestrator.jobs.model.states import FINAL
 
@@ -23,7 +23,6 @@ FILTERS = (
     formats.number,
     formats.percent,
     formats.money,
-    formats.duration,
     formats.when,
     formats.ago,
     formats.zone,
@@ -40,6 +39,7 @@ TEMPLATES = Environment(
 TEMPLATES.filters.update({each.__name__: each for each in FILTERS})
 TEMPLATES.policies["json.dumps_kwargs"] = {"separators": (",", ":")}
 TEMPLATES.filters["amount"] = format_amount
+TEMPLATES.filters["duration"] = format_duration
 TEMPLATES.filters["speed"] = format_speed
 TEMPLATES.tests["ended"] = lambda job: job["state"] in FINAL
 TEMPLATES.globals["static"] = assets.asset_url

@@ -119,7 +119,6 @@ def create_app(
     app.state.credentials = CredentialVerifier(token, control)
     app.state.provider = provider
     app.state.join_gate = join_gate
-    errors.install_error_handlers(app)
     app.include_router(health.router)
     app.include_router(metrics.router)
     for router in ROUTERS:

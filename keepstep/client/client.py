@@ -172,8 +172,6 @@ class Client(NodeClient, AccountClient, TargetClient):
             return self._server.post(path, job.spec, key, idempotent=True)
         from keepstep.client.submission.bundle import pack_survey
 
-        # Send the ignore rules that have left files out, so that the server can explain a missing
-        # file.
         bundle = pack_survey(job.upload)
         with bundle.file:
             if self._server.has_bundle(bundle.sha256):

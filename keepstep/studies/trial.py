@@ -96,7 +96,8 @@ class Trial:
 
     @property
     def first_step(self) -> int:
-        return find_first_step(self.job)
+        """The step that the job starts from."""
+        return self.job["origin"]["step"] if self.job["origin"] else 0
 
     @cached_property
     def facts(self) -> TrialFacts:
@@ -195,11 +196,6 @@ class Trial:
             end_s=0.0 if was_stopped else seconds.get("ending", 0.0) / attempts,
             shares=shares,
         )
-
-
-def find_first_step(job: Job) -> int:
-    """Return the step that a job starts from."""
-    return job["origin"]["step"] if job["origin"] else 0
 
 
 def mean_share(timings: Sequence[Timing], part: str) -> float | None:

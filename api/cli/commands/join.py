@@ -162,15 +162,7 @@ def _restart_without_secrets(folder: Path, as_json: bool, environment: dict[str,
     Jobs can read the arguments of this process in /proc, and perhaps its first environment.
     """
     sys.stderr.flush()
-    command = [
-        sys.executable,
-        "-P",
-        "-m",
-        "keepstep.cli.main",
-        "join",
-        "--state-dir",
-        str(folder),
-    ]
+    command = [*systemd.PROGRAM, "join", "--state-dir", str(folder)]
     if as_json:
         command.append("--json")
     os.execve(sys.executable, command, environment)

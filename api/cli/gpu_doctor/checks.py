@@ -13,7 +13,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Literal
 
-from keepstep.common.formatting.units import format_decimal_bytes
+from keepstep.common.formatting.units import format_decimal_bytes, format_quantity
 from keepstep.schemas import Checkpoint, Incident
 
 DEFAULT_BYTES_PER_GPU = 4 * 10**9
@@ -194,7 +194,7 @@ def _judge_final_weights(job: DoctorJobResult, gpu_count: int) -> AcceptanceChec
         return job.failed_check(
             "training", detail, "test the GPUs and their links, for example with `dcgmi diag -r 3`"
         )
-    detail = f"FSDP on {_format_count(gpu_count, 'GPU')} reaches the weights {weights[0]}"
+    detail = f"FSDP on {format_quantity(gpu_count, 'GPU')} reaches the weights {weights[0]}"
     return AcceptanceCheck("training", "pass", detail)
 
 
@@ -275,7 +275,7 @@ def _judge_recovery(name: str, job: DoctorJobResult) -> AcceptanceCheck:
     if job.problem or recovery_s is None or lost_steps is None or len(job.incidents) > 1:
         return job.failed_check(name, job.problem or "training did not continue after one restart")
     summary = (
-        f"{_format_count(lost_steps, 'step')} lost, state from {incident['restored_from']}, "
+        f"{format_quantity(lost_steps, 'step')} lost, state from {incident['restored_from']}, "
         f"verification: {incident['verification'] or 'none'}"
     )
     if (
@@ -323,7 +323,3 @@ def _judge_weights(
         f"{', '.join(dict.fromkeys(actual))} instead of {expected[0]}, "
         "although they were equal before the fault",
     )
-
-
-def _format_count(number: int, noun: str) -> str:
-    return f"1 {noun}" if number == 1 else f"{number} {noun}s"

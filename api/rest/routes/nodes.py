@@ -79,9 +79,6 @@ class CheckRequest(NodeRequest):
     )
 
 
-BODIES = (NodeRequest, DrainRequest, UncordonRequest, CheckRequest)  # for the OpenAPI document
-
-
 @router.get("/nodes", summary="List nodes", responses=error_responses(422))
 def list_nodes(
     use_cases: InjectedUseCases, limit: LimitParam = 50, cursor: CursorParam = None

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Literal
+from typing import Annotated
 
 from fastapi import APIRouter, Path, Request
 from pydantic import Field, StringConstraints
@@ -24,7 +24,6 @@ UserName = Annotated[str, StringConstraints(pattern=r"^[a-z0-9][a-z0-9._+@-]*$",
 ProjectOrWildcard = Annotated[
     str, StringConstraints(pattern=r"^([a-z0-9][a-z0-9._-]*|\*)$", max_length=63)
 ]
-RoleName = Literal["viewer", "submitter", "operator", "admin"]
 UserNameParam = Annotated[
     str, Path(min_length=1, max_length=200, description="The user's name, 1 to 200 characters.")
 ]
@@ -46,7 +45,7 @@ class UserRequest(RequestBody):
     """A new user."""
 
     name: UserName = Field(description=f"{USER_RULE}. For single sign-on, use the email address.")
-    role: RoleName = Field(description="viewer, submitter, operator or admin.")
+    role: schemas.UserRole = Field(description="viewer, submitter, operator or admin.")
     projects: list[ProjectOrWildcard] = Field(
         [], max_length=100, description=f"{PROJECTS} Default: `default`."
     )
@@ -56,7 +55,7 @@ class UserRequest(RequestBody):
 class UserChange(RequestBody):
     """What to change about a user."""
 
-    role: RoleName | None = Field(
+    role: schemas.UserRole | None = Field(
         None, description="viewer, submitter, operator or admin. Default: no change."
     )
     projects: list[ProjectOrWildcard] = Field(

@@ -101,7 +101,7 @@ def test_one_token_admits_many_machines_without_a_proxy(site: Site, monkeypatch:
         member = join_client.request_membership(site.url, invitation["token"], machine)
         membership.save_membership(site.folder, member)
         assert (membership.load_membership(site.folder).machine, member.ray_token) == (machine, RAY_TOKEN)
-    assert (site.folder / membership.FILE).stat().st_mode & 0o077 == 0
+    assert (site.folder / "membership.json").stat().st_mode & 0o077 == 0
     assert site.audit("NodeJoin") == [(name, 200, "passed all checks") for name in ("new", "rebooted")]
     assert os.listdir(Path(member.storage, MARKERS_FOLDER)) == []
 
