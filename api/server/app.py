@@ -45,7 +45,7 @@ from orchestrator.bootstrap import ControlPlane
 
 PREFIX = "/api/v1"
 ROUTERS = (
-    status.router,
+    status.status_router,
     jobs.router,
     history.router,
     checkpoints.router,
@@ -61,7 +61,7 @@ ROUTERS = (
     targets.router,
     users.router,
     audit.router,
-    login_links.router,
+    login_links.links_router,
 )
 ABOUT = f"""\
 KeepStep runs training jobs on a cluster and keeps them going when processes, GPUs and nodes fail.

@@ -23,11 +23,11 @@ from api.cli.commands.machine import (
     MemoryOption,
     NodeNameOption,
     RepairCommandOption,
+    ServiceOption,
     name_commands,
     parse_labels,
     run_node,
 )
-from api.cli.commands.server import ServiceOption
 from api.cli.service import systemd, units
 from keepstep.cli.commands.options import AsJson
 from keepstep.cli.output import show

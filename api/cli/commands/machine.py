@@ -39,6 +39,12 @@ AddressOption = Annotated[
         "--address", help="This machine's address. Default: that of the card that reaches the head."
     ),
 ]
+ServiceOption = Annotated[
+    bool,
+    typer.Option(
+        "--service", help="Install or update a systemd service that survives reboots. Needs root."
+    ),
+]
 NodeNameOption = Annotated[
     str | None,
     typer.Option(

@@ -21,7 +21,12 @@ import psutil
 import typer
 
 from api import server_record
-from api.cli.commands.machine import CheckCommandOption, RepairCommandOption, name_commands
+from api.cli.commands.machine import (
+    CheckCommandOption,
+    RepairCommandOption,
+    ServiceOption,
+    name_commands,
+)
 from api.cli.commands.settings import load_settings
 from api.cli.service import systemd
 from keepstep.cli.commands.nodes import show_invitation
@@ -44,12 +49,6 @@ GOODBYE = (
 PortOption = Annotated[
     int | None,
     typer.Option(min=0, max=65535, help="TCP port. 0 picks a free one.  [default: 8765]"),
-]
-ServiceOption = Annotated[
-    bool,
-    typer.Option(
-        "--service", help="Install or update a systemd service that survives reboots. Needs root."
-    ),
 ]
 
 

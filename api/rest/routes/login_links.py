@@ -10,7 +10,7 @@ from api.rest.dependencies import InjectedUseCases
 from api.rest.routes.users import require_token
 from api.security import auth, credentials, sessions
 
-router = APIRouter(tags=["web pages"])
+links_router = APIRouter(tags=["web pages"])
 
 
 class LoginLink(BaseModel):
@@ -24,7 +24,7 @@ class LoginLink(BaseModel):
     expires_in_s: int = Field(description="Seconds until the link expires.")
 
 
-@router.post(
+@links_router.post(
     "/login-links",
     summary="Create a login link",
     status_code=201,

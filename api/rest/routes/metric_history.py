@@ -16,7 +16,7 @@ from keepstep.protocol.status_page import MAX_STEP
 from orchestrator.storage.metric_history import POINTS
 
 router = APIRouter(
-    prefix="/jobs/{ref}/metrics",
+    prefix="/jobs/{ref}",
     tags=["history"],
     responses=error_responses(404, 409, 422),
 )
@@ -31,7 +31,9 @@ FromStep = Annotated[
 ]
 
 
-@router.get("", summary="Get a job's metrics as curves", response_model=Page[schemas.Metric])
+@router.get(
+    "/metrics", summary="Get a job's metrics as curves", response_model=Page[schemas.Metric]
+)
 async def list_metrics(
     use_cases: InjectedUseCases,
     ref: JobRefParam,

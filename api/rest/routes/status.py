@@ -11,13 +11,13 @@ from api.rest.serializers.fields import copy_fields
 from keepstep import schemas
 from orchestrator.status.rules.report import StatusItem
 
-router = APIRouter(tags=["status"])
+status_router = APIRouter(tags=["status"])
 HoursParam = Annotated[
     float, Query(gt=0, le=2160, description="How far to look back, above 0 and up to 2160 hours.")
 ]
 
 
-@router.get("/status", summary="See whether you must act")
+@status_router.get("/status", summary="See whether you must act")
 def get_status(use_cases: InjectedUseCases, hours: HoursParam = 24) -> schemas.Status:
     """What needs a person, what KeepStep has handled, and who holds the GPUs."""
     status = use_cases.status.read(hours)
