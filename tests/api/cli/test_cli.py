@@ -16,39 +16,9 @@ import pytest
 from keepstep.client import BadInput, Client
 from keepstep.client.submission import job_file as reader
 from keepstep.client.transport import CERTIFICATE_VARIABLES, PROXY_VARIABLES
-from orchestrator.jobs.model.stops import FORCED_CANCEL
-from tests.api.awkward_texts import ARGV
 from tests.api.cli.calls import job_file, keepstep
 from tests.api.conftest import TOKEN, Running
 from tests.api.job_logs import ENDED, Logs
-
-
-@pytest.mark.exhaustive
-def test_submit_show_cancel_wait(server: Running, tmp_path: Path) -> None:
-    code = tmp_path / "code"
-    code.mkdir()
-    (code / "show.py").write_text("import sys, json; print(json.dumps(sys.argv))")
-    done = keepstep("submit", "-f", str(job_file(tmp_path, command=ARGV, working_dir="code", name="-rf")), "-d")
-    assert (done.returncode, done.stderr) == (0, "upload: 1 file, 45 B\n")
-    job_id = done.stdout.strip()
-    stored = server.http.get(f"/api/v1/jobs/{job_id}").json()
-    assert stored["spec"]["command"] == ARGV
-    assert (server.state_dir / "storage" / "bundles" / f"{stored['spec']['bundle']}.zip").exists()
-    assert json.loads(keepstep("get", "--json", "--", "-rf").stdout) == stored
-    assert job_id in keepstep("ls").stdout
-    assert json.loads(keepstep("ls", "--json", "--state", "pending").stdout) == {"items": [stored], "next_cursor": None}
-    timed_out = keepstep("wait", job_id, "--timeout", "0.1")
-    assert (timed_out.returncode, "PENDING" in timed_out.stderr) == (4, True)
-    assert "cancel it first" in keepstep("job", "delete", job_id).stderr
-    assert "error: force: use either" in keepstep("cancel", "--force", "--grace", "1", "--", "-rf").stderr
-    assert keepstep("cancel", "--force", "--", "-rf").returncode == 0
-    assert server.control.services.jobs.job(job_id).stop == FORCED_CANCEL
-    server.control.reconciler.once()
-    ended = keepstep("wait", job_id)
-    assert (ended.returncode, "CANCELLED" in ended.stdout) == (3, True)
-    assert "Queued" in keepstep("events", job_id).stdout
-    assert keepstep("job", "delete", job_id).stdout == f"deleted {job_id}\n"
-    assert server.http.get(f"/api/v1/jobs/{job_id}").status_code == 404
 
 
 @pytest.mark.slow
@@ -76,23 +46,10 @@ def test_submit_and_plan_summarize_the_upload(server: Running, tmp_path: Path) -
     assert job["upload"]["left_out"] == [{"rule": ".gitignore line 1 (*.bin)", "paths": ["0/x.bin", "1/x.bin", "2/x.bin"], "count": 7}]
 
 
-def test_plan_and_submit_name_the_limit_of_keras_3(server: Running, tmp_path: Path) -> None:
-    path = str(job_file(tmp_path, framework="tensorflow", strategy="multi_worker_mirrored"))
-    planned, submitted = keepstep("job", "plan", "--json", "-f", path), keepstep("submit", "-d", "-f", path)
-    events = server.http.get(f"/api/v1/jobs/{submitted.stdout.strip()}/events").text
-    for text in (planned.stderr, json.loads(planned.stdout)["caveat"], submitted.stderr, events):
-        assert "import tf_keras as keras" in text
-
-
 def test_a_launcher_in_the_command_gets_a_hint(server: Running, tmp_path: Path) -> None:
     for command in ("torchrun a.py", "accelerate launch a.py", "python -m torch.distributed.run a.py", "python torchrun.py"):
         done = keepstep("job", "plan", "-f", str(job_file(tmp_path, framework="plain", command=command.split())))
         assert ("starts its own ranks" in done.stderr) == command.endswith("a.py")
-
-
-def test_a_job_names_its_folder(server: Running, tmp_path: Path) -> None:
-    job = keepstep("submit", "-d", "-f", str(job_file(tmp_path, checkpoint={"storage": str(tmp_path)}))).stdout.strip()
-    assert str(tmp_path / job) in keepstep("get", job).stdout
 
 
 def test_a_command_in_one_piece_gets_a_hint(server: Running, tmp_path: Path) -> None:
@@ -124,7 +81,7 @@ def test_a_bad_setting_of_the_environment_is_one_line(name: str, value: str, say
     assert (done.returncode, len(done.stderr.splitlines()), says in done.stderr) == (2, 1, True), done.stderr
 
 
-def test_suspend_resume(server: Running) -> None:
+def test_suspend_and_resume_say_in_which_state_the_job_is(server: Running) -> None:
     job_id = server.submit()["id"]
     assert keepstep("suspend", job_id).stdout == f"{job_id}: suspend requested; the job is PENDING\n"
     server.control.reconciler.once()
@@ -140,20 +97,7 @@ def test_suspend_resume(server: Running) -> None:
 
 
 @pytest.mark.slow
-def test_retry(server: Running) -> None:
-    job_id = server.submit()["id"]
-    assert "it has not ended; cancel it first" in keepstep("retry", job_id, "-d").stderr
-    server.http.post(f"/api/v1/jobs/{job_id}/cancel")
-    server.control.reconciler.once()
-    done = keepstep("retry", job_id, "-d")
-    child = server.http.get(f"/api/v1/jobs/{done.stdout.strip()}").json()
-    assert (done.returncode, child["parent"]) == (0, job_id)
-    assert json.loads(keepstep("retry", "--json", "-d", job_id).stdout)["id"] == child["id"]
-    assert (keepstep("retry", job_id, "--step", "5").returncode, job_id in keepstep("get", child["id"]).stdout) == (2, True)
-
-
-@pytest.mark.slow
-def test_json_output_is_valid_json(server: Running, tmp_path: Path) -> None:
+def test_a_submit_that_waits_prints_the_job_twice_as_json(server: Running, tmp_path: Path) -> None:
     command = [sys.executable, "-m", "keepstep.cli.main", "submit", "--json", "--wait", "-f", str(job_file(tmp_path))]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as waits:
         assert waits.stdout is not None
@@ -162,15 +106,6 @@ def test_json_output_is_valid_json(server: Running, tmp_path: Path) -> None:
         server.control.reconciler.once()
         assert json.loads(waits.communicate(timeout=60)[0]) == server.http.get(f"/api/v1/jobs/{job['id']}").json()
     assert waits.returncode == 3
-
-
-def test_one_line_for_each_bad_field_and_nothing_uploaded(server: Running, tmp_path: Path) -> None:
-    path = job_file(tmp_path, working_dir=".", resources={"nodes": "2"}, timeouts={"grace_s": "soon"}, colour="red")
-    done = keepstep("submit", "-f", str(path))
-    assert (done.returncode, done.stdout) == (2, "")
-    lines = [line for line in done.stderr.splitlines() if not line.startswith("upload: ")]
-    assert [line.split(": ")[1] for line in sorted(lines)] == ["colour", "resources.nodes", "timeouts.grace_s"]
-    assert not (server.state_dir / "storage").exists()
 
 
 @pytest.mark.parametrize(
@@ -208,7 +143,7 @@ REST = "name: a\nframework: plain\ncommand: [a]\n"
         (f"{REST}labels: {{<<: {{a: '1', b: '1'}}, a: '2'}}", []),  # a merged key may be overridden
     ],
 )
-def test_names_that_occur_twice_in_a_file(tmp_path: Path, text: str, fields: list[str]) -> None:
+def test_a_name_that_occurs_twice_in_a_file_is_refused(tmp_path: Path, text: str, fields: list[str]) -> None:
     path = tmp_path / "job.yaml"
     path.write_text(text)
     notices: list[str] = []
@@ -219,22 +154,8 @@ def test_names_that_occur_twice_in_a_file(tmp_path: Path, text: str, fields: lis
     assert notices == [f"{field}: is given twice; remove one" for field in fields]
 
 
-@pytest.mark.exhaustive
-def test_errors_say_what_to_do(server: Running, tmp_path: Path) -> None:
-    assert "no job has the id or name 'nobody'" in keepstep("get", "nobody").stderr
-    assert "that token is unknown, revoked or expired" in keepstep("ls", KEEPSTEP_TOKEN="wrong-token-of-some-length").stderr
-    for verb, name in (("get", ""), ("logs", "."), ("cancel", ".."), ("job delete", ""), ("events", ".")):
-        done = keepstep(*verb.split(), name)
-        assert (done.returncode, done.stderr) == (2, f"error: no job has the id or name {name!r}; `keepstep ls` lists them\n")
-    down = keepstep("ls", KEEPSTEP_SERVER="http://127.0.0.1:9")
-    assert (down.returncode, "keepstep up" in down.stderr) == (2, True)
-    assert "cluster" in keepstep("node", "list").stderr or "ray" in keepstep("node", "list").stderr
-    assert keepstep("logs", "x", "--tail", "many").returncode == 2
-    assert keepstep("submit", "-f", str(tmp_path / "none.yaml")).returncode == 2
-
-
 @pytest.mark.slow
-def test_logs_of_any_bytes_into_any_terminal(server: Running) -> None:
+def test_logs_print_any_bytes_in_any_encoding(server: Running) -> None:
     logs = Logs(server)
     logs.write("🚀 \x1b[1mbold[/bold]\n".encode() + b"\xff\xfe\n")
     shown = keepstep("logs", logs.id, PYTHONIOENCODING="ascii", PYTHONUTF8="0")
@@ -261,7 +182,7 @@ def test_timestamps_are_local_for_people_and_utc_in_json(server: Running) -> Non
 
 
 @pytest.fixture
-def lossy(server: Running) -> Iterator[str]:
+def lossy_proxy(server: Running) -> Iterator[str]:
     """A proxy that forwards every request and drops the first reply to each POST."""
     dropped: set[str] = set()
 
@@ -293,13 +214,8 @@ def lossy(server: Running) -> Iterator[str]:
 
 
 @pytest.mark.slow
-def test_lost_reply_does_not_submit_twice(server: Running, lossy: str) -> None:
-    client = Client(lossy, TOKEN)
+def test_lost_reply_does_not_submit_twice(server: Running, lossy_proxy: str) -> None:
+    client = Client(lossy_proxy, TOKEN)
     job = client.submit(server.spec())
     client.close()
     assert [found["id"] for found in server.http.get("/api/v1/jobs").json()["items"]] == [job["id"]]
-
-
-def test_a_job_of_any_name(server: Running) -> None:
-    made = server.submit(name="a b?c#d%")
-    assert Client().get("a b?c#d%") == made

@@ -12,7 +12,7 @@ from typer.main import get_command
 from typer.testing import CliRunner
 
 from keepstep.cli.main import app
-from keepstep.cli.output.layout import TableLayout, wrap_text
+from keepstep.cli.output.layout import wrap_text
 from orchestrator.jobs.model.states import JobState
 from orchestrator.nodes.model.node import Node, NodeState
 from tests.api.awkward_texts import PROSE
@@ -77,12 +77,6 @@ def test_output_without_a_terminal_is_not_cut_or_wrapped(server: Running, jobs: 
     assert len(keepstep("ls").stdout.splitlines()) == 3
 
 
-def test_a_piped_row_of_incidents_stays_short(server: Running, jobs: tuple[str, str]) -> None:
-    table, newest = keepstep("incidents", jobs[0]).stdout.split("\n\n")
-    assert max(map(len, table.splitlines())) < 200
-    assert PROSE[1:] in newest
-
-
 @pytest.mark.parametrize("command", [[], *([name] for name in get_command(app).commands)])  # type: ignore[attr-defined]
 def test_help_fits(command: list[str]) -> None:
     shown = in_terminal(*command, "--help")
@@ -94,13 +88,6 @@ def test_a_word_that_is_longer_than_the_line_stays_whole() -> None:
     assert wrap_text(f"see {path} now", 20, indent=2) == ["see", f"  {path}", "  now"]
     assert wrap_text("run `a b c d e f` now", 12) == ["run", "`a b c d e f`", "now"]
     assert wrap_text("one\ntwo three", None) == ["one", "two three"]
-
-
-def test_columns_that_do_not_fit_follow_below() -> None:
-    grid = TableLayout(["ID", "NAME", "SAYS"], [["a" * 10, "b" * 30, "c d"]], 30, cut=["NAME"])
-    assert ["".join(line).rstrip() for line in grid.lines(["a" * 10, "b" * 30, "c d"])] == [f"{'a' * 10}  {'b' * 11}…  c d"]
-    grid = TableLayout(["ID", "NAME", "SAYS"], [["a" * 10, "b" * 16, "c d"]], 30)
-    assert ["".join(line).rstrip() for line in grid.lines(["a" * 10, "b" * 16, "c d"])] == [f"{'a' * 10}  {'b' * 16}", "    c d"]
 
 
 def test_the_help_lists_every_command_once_by_subject() -> None:

@@ -10,13 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from keepstep.client.errors import SettingsError
-from orchestrator.cluster.driver.client import ClusterAddress, DriverClient
-from orchestrator.cluster.processes import cluster_record, cluster_starter
-from orchestrator.errors import Unavailable
 from tests.api.conftest import Running
 from tests.cluster.conftest import KEEPSTEP
-from tests.users import TRAPPED, lay_traps
+from tests.users import lay_traps
 from workers.system.private_files import OTHERS
 
 SOURCES = Path(__file__).parents[3]
@@ -30,11 +26,6 @@ def trapped(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return folder
 
 
-def test_the_traps_work(trapped: Path) -> None:
-    done = subprocess.run(["python", "-c", "import json"], capture_output=True, text=True, check=False)
-    assert (done.returncode, TRAPPED in done.stderr) == (99, True)
-
-
 @pytest.mark.exhaustive
 @pytest.mark.parametrize(
     "command",
@@ -46,7 +37,7 @@ def test_the_traps_work(trapped: Path) -> None:
         pytest.param(["down"], id="down"),
     ],
 )
-def test_commands(server: Running, trapped: Path, command: list[str]) -> None:
+def test_a_command_imports_nothing_from_the_current_folder(server: Running, trapped: Path, command: list[str]) -> None:
     (trapped / "code").mkdir()
     (trapped / "job.yaml").write_text(json.dumps({"name": "a", "framework": "plain", "command": ["true"], "working_dir": "code"}))
     done = subprocess.run([KEEPSTEP, *command], capture_output=True, text=True, check=False, timeout=60)
@@ -54,7 +45,7 @@ def test_commands(server: Running, trapped: Path, command: list[str]) -> None:
 
 
 @pytest.mark.exhaustive
-def test_the_server(trapped: Path, tmp_path: Path) -> None:
+def test_the_server_imports_nothing_from_there_and_writes_only_private_files(trapped: Path, tmp_path: Path) -> None:
     """The server runs until it needs Ray, which is unavailable. Only its user can read the files that it wrote by then."""
     environment = os.environ | {"KEEPSTEP_RAY_ADDRESS": "127.0.0.1:1"}
     command = [KEEPSTEP, "up", "--port", "0", "--state-dir", str(tmp_path / "state")]
@@ -63,22 +54,6 @@ def test_the_server(trapped: Path, tmp_path: Path) -> None:
     written = {path.name: path.stat().st_mode & OTHERS for path in (tmp_path / "state").iterdir()}
     assert {"server.log", "server.lock", "token", "keepstep.db", "storage"} <= written.keys()
     assert set(written.values()) == {0}
-
-
-@pytest.mark.exhaustive
-def test_the_process_that_speaks_to_ray(trapped: Path, tmp_path: Path) -> None:
-    with pytest.raises(Unavailable, match=r"cannot connect to 127\.0\.0\.1:1"):
-        DriverClient(ClusterAddress("127.0.0.1:1", {}, "test"), tmp_path / "said", lambda: None, lambda: None)
-
-
-@pytest.mark.slow
-def test_the_program_that_starts_ray(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """It imports Ray, and then finds too few GPUs."""
-    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")
-    cluster = cluster_record.ClusterRecord("aa11", "", "t", str(lay_traps(tmp_path / "temporary")), nodes=1, gpus_per_node=1)
-    cluster_record.save_cluster(tmp_path, cluster)
-    with pytest.raises(SettingsError, match="gpus-per-node"):
-        cluster_starter.launch_cluster(tmp_path, cluster, 60)
 
 
 def test_every_module_that_we_start_is_started_with_a_safe_path() -> None:

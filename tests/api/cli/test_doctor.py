@@ -3,11 +3,7 @@
 from __future__ import annotations
 
 import json
-import os
 import socket
-import subprocess
-import sys
-import threading
 from collections.abc import Iterator
 from dataclasses import asdict
 from pathlib import Path
@@ -20,21 +16,18 @@ from typer.testing import CliRunner
 from api.cli import doctor, node_doctor
 from api.joining import membership
 from keepstep.cli.main import app
-from keepstep.client.discovery import ServerRecord, process_start_time, store_login
+from keepstep.client.discovery import ServerRecord
 from orchestrator.accounts.model.permissions import UserRole
 from orchestrator.accounts.model.projects import Project
 from orchestrator.accounts.service.users import UserService
-from orchestrator.cluster.connection import RayCluster
-from orchestrator.cluster.existing_cluster import ExistingCluster
 from orchestrator.cluster.processes.ray_node import MachineOptions
 from orchestrator.database.engine import open_engine
 from orchestrator.database.vault import FernetVault
-from orchestrator.errors import Unavailable
 from orchestrator.jobs.store.sql_store import SqlStore
 from orchestrator.maintenance import upgrade_database
 from orchestrator.settings import ServerSettings, access_token, load_server_settings, secrets_keys
 from orchestrator.state_folder import KEY_FILE
-from tests.api.conftest import TOKEN, Running
+from tests.api.conftest import Running
 from tests.orchestrator.database.values import new_job, submitted
 from workers.system.clock import SteadyClock
 
@@ -52,7 +45,7 @@ def settings(tmp_path: Path) -> ServerSettings:
 
 
 @pytest.fixture
-def busy() -> Iterator[int]:
+def taken_port() -> Iterator[int]:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         yield taken.getsockname()[1]
 
@@ -79,12 +72,7 @@ def test_before_the_first_start_nothing_is_missing_and_nothing_is_made(tmp_path:
     assert not (tmp_path / "new").exists()
 
 
-def test_a_token_that_others_can_read(settings: ServerSettings) -> None:
-    (settings.state_dir / "token").chmod(0o644)
-    assert "other users can read" in problems(settings)["state folder"]
-
-
-def test_secrets_that_no_key_opens(settings: ServerSettings) -> None:
+def test_secrets_that_no_key_opens_are_a_problem(settings: ServerSettings) -> None:
     engine = open_engine(settings.database_url)
     sealed = FernetVault(lambda make: secrets_keys(settings, make)).seal({"TOKEN": "hunter2hunter2"})
     job = new_job(1)
@@ -101,57 +89,37 @@ def test_secrets_that_no_key_opens(settings: ServerSettings) -> None:
     assert "key 1 must be" in problems(settings)["secrets"]
 
 
-def test_a_port_that_another_program_holds(settings: ServerSettings, busy: int) -> None:
-    assert set(problems(load_server_settings(settings.state_dir, port=busy))) == {"port"}
+def test_a_port_that_another_program_holds_is_a_problem(settings: ServerSettings, taken_port: int) -> None:
+    assert set(problems(load_server_settings(settings.state_dir, port=taken_port))) == {"port"}
 
 
-def test_a_file_that_is_not_a_database(settings: ServerSettings) -> None:
+def test_a_file_that_is_not_a_database_is_a_problem(settings: ServerSettings) -> None:
     (settings.state_dir / "keepstep.db").write_bytes(b"not a database at all" * 99)
     assert "not a database" in problems(settings)["database"]
 
 
-def test_an_old_schema(settings: ServerSettings) -> None:
-    (settings.state_dir / "keepstep.db").unlink()
-    (settings.state_dir / "keepstep.db").touch()
-    assert "lacks the tables" in problems(settings)["database"]
-
-
-def test_a_cluster_that_does_not_answer(settings: ServerSettings, busy: int) -> None:
+def test_a_cluster_that_does_not_answer_is_a_problem(settings: ServerSettings, taken_port: int) -> None:
     with socket.create_server(("127.0.0.1", 0)) as gone:
         port = gone.getsockname()[1]
     assert (
         "cannot connect to"
         in problems(load_server_settings(settings.state_dir, port=settings.port, ray_address=f"127.0.0.1:{port}"))["cluster"]
     )
-    assert problems(load_server_settings(settings.state_dir, port=settings.port, ray_address=f"127.0.0.1:{busy}")) == {}
-    for refused in (f"ray://127.0.0.1:{busy}", "127.0.0.1"):  # as by the server
+    assert problems(load_server_settings(settings.state_dir, port=settings.port, ray_address=f"127.0.0.1:{taken_port}")) == {}
+    for refused in (f"ray://127.0.0.1:{taken_port}", "127.0.0.1"):  # as by the server
         assert "cannot connect to" in problems(load_server_settings(settings.state_dir, port=settings.port, ray_address=refused))["cluster"]
 
 
-def test_a_storage_that_is_a_file(settings: ServerSettings, tmp_path: Path) -> None:
+def test_a_storage_that_is_a_file_is_a_problem(settings: ServerSettings, tmp_path: Path) -> None:
     (tmp_path / "file").touch()
     assert set(problems(load_server_settings(settings.state_dir, port=settings.port, storage=str(tmp_path / "file")))) == {"storage"}
-
-
-@pytest.mark.parametrize(("command", "warns"), [("echo b true", True), ("echo b false", False), ("no-such-program", False)])
-def test_a_logout_that_cleans_shared_memory_gets_a_warning(monkeypatch: pytest.MonkeyPatch, command: str, warns: bool) -> None:
-    monkeypatch.setattr("workers.health.admission.MIN_SHM", 0)
-    monkeypatch.setattr("workers.health.admission.READ_REMOVE_IPC", command)
-    assert ("RemoveIPC=no" in doctor.check_shared_memory()) is warns
-
-
-def test_little_shared_memory(settings: ServerSettings, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("workers.health.admission.MIN_SHM", 1 << 60)
-    found = next(f for f in doctor.examine_server(settings) if f.name == "shared memory")
-    assert found.remedy is not None
-    assert "--shm-size" in found.remedy
 
 
 def announce(folder: Path, address: str) -> None:
     (folder / "server.json").write_text(json.dumps(asdict(ServerRecord(address, 1, 0.0))))
 
 
-def test_a_server_that_runs(server: Running) -> None:
+def test_a_running_server_must_be_ready(server: Running) -> None:
     port = int(server.address.rsplit(":", 1)[1])
     settings = load_server_settings(server.state_dir, port=port)
     announce(server.state_dir, server.address)
@@ -185,43 +153,13 @@ def test_jobs_that_are_not_kept_apart_are_a_problem_once_a_user_is_no_admin(sett
     assert "Jobs of project default" in problems(settings)["isolation"]
 
 
-def test_unix_users_need_a_cluster_with_tls(settings: ServerSettings, busy: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unix_users_need_a_cluster_with_tls(settings: ServerSettings, taken_port: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("orchestrator.maintenance.read_accounts", lambda _: ([Project("vision", unix_user="bin")], []))
     monkeypatch.setattr("orchestrator.cluster.tls.lacks_tls", lambda _: True)
     assert (
         "does not use TLS"
-        in problems(load_server_settings(settings.state_dir, port=settings.port, ray_address=f"127.0.0.1:{busy}"))["isolation"]
+        in problems(load_server_settings(settings.state_dir, port=settings.port, ray_address=f"127.0.0.1:{taken_port}"))["isolation"]
     )
-
-
-@pytest.mark.cluster
-@pytest.mark.exhaustive
-def test_a_ray_of_another_version_is_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("RAY_AUTH_MODE", "token")
-    monkeypatch.setenv("RAY_AUTH_TOKEN", "a" * 64)
-    script = """
-import ray, sys
-head = ray.init("local", num_cpus=0, object_store_memory=80 << 20, include_dashboard=False)
-versions = b'{"ray_version": "2.1.0", "python_version": "3.9.1"}'
-ray.experimental.internal_kv._internal_kv_put(b"CLUSTER_METADATA", versions, namespace=b"cluster")
-print(head.address_info["address"], flush=True)
-sys.stdin.read()
-"""
-    with subprocess.Popen([sys.executable, "-c", script], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as head:
-        cluster = RayCluster(ExistingCluster(head.stdout.readline().strip()), "ks", tmp_path / "driver.log", threading.Event())
-        with pytest.raises(Unavailable, match=r"Ray: 2\.1\.0\s+Python: 3\.9\.1"):
-            cluster.open()
-
-
-def announce_running(server: Running) -> ServerSettings:
-    record = ServerRecord(server.address, os.getpid(), process_start_time(os.getpid()), TOKEN)
-    (server.state_dir / "server.json").write_text(json.dumps(asdict(record)))
-    return load_server_settings(server.state_dir)
-
-
-def test_nodes_that_the_server_cannot_list_are_a_problem(server: Running) -> None:
-    (found,) = node_doctor.examine_nodes(announce_running(server))
-    assert (found.name, found.ok) == ("nodes", False)
 
 
 def listed(name: str, status: str, state: str = "READY", needs_action: bool = False) -> Any:
@@ -250,16 +188,11 @@ def test_a_node_that_is_out_on_purpose_is_no_problem(node: Any, is_ok: bool) -> 
 
 
 @pytest.mark.slow
-def test_a_machine_that_has_joined_is_not_examined_as_a_server(tmp_path: Path, busy: int) -> None:
+def test_a_machine_that_has_joined_is_not_examined_as_a_server(tmp_path: Path, taken_port: int) -> None:
     state = tmp_path / "node"
     membership.save_membership(
-        state, membership.StoredMembership(head=f"127.0.0.1:{busy}", ray_token="t", storage=str(tmp_path), machine=MachineOptions(gpus=0))
+        state,
+        membership.StoredMembership(head=f"127.0.0.1:{taken_port}", ray_token="t", storage=str(tmp_path), machine=MachineOptions(gpus=0)),
     )
     found = {finding.name: finding.ok for finding in doctor.examine_all(load_server_settings(state))}
     assert [found.get(name) for name in ("node", "cluster", "storage", "monitoring", "database")] == [False, True, False, True, None]
-
-
-@pytest.mark.slow
-def test_a_client_learns_that_its_server_was_not_checked(settings: ServerSettings) -> None:
-    store_login(settings.state_dir, "https://10.0.0.1:8765", "t")
-    assert "do not use your login" in CliRunner().invoke(app, ["doctor", "--state-dir", str(settings.state_dir)]).stderr

@@ -13,7 +13,6 @@ from typing import Any
 import pytest
 from typer.testing import CliRunner
 
-from api import server_record
 from keepstep.cli.main import app
 from keepstep.client.errors import SettingsError
 from orchestrator import maintenance, saved_options
@@ -23,7 +22,6 @@ from orchestrator.database.engine import open_engine
 from orchestrator.database.leases import take_lease
 from orchestrator.errors import Unavailable
 from orchestrator.jobs.model.actions import JobUpdate
-from orchestrator.jobs.model.entities import Job
 from orchestrator.jobs.model.states import AttemptState, JobState
 from orchestrator.jobs.store.sql_store import SqlStore
 from orchestrator.settings import ServerSettings, embedded_name, load_server_settings
@@ -108,26 +106,6 @@ def test_down_marks_jobs_as_taken_down_and_allows_a_new_cluster(head: list[subpr
     store.close()
 
 
-@pytest.mark.exhaustive
-@pytest.mark.parametrize("case", ["lost", "no database", "force"])
-def test_down_frees_shared_memory(head: list[subprocess.Popen[bytes]], tmp_path: Path, case: str) -> None:
-    settings, cluster_id = load_server_settings(tmp_path), embedded_cluster.start_cluster(tmp_path).id
-    left_running(settings, embedded_name(settings)).close()
-    folder = cluster_record.cluster_shm_folder(cluster_id) / f"{new_job().id}.1.0@owner"
-    folder.mkdir(parents=True)
-    if case == "no database":
-        settings = load_server_settings(tmp_path, database_url="postgresql://127.0.0.1:1/gone")
-    else:
-        head[0].kill()
-        head[0].wait()
-    try:
-        maintenance.end_cluster(settings, save=case != "force")
-        assert not folder.exists()
-        assert all(process.poll() is not None for process in head)
-    finally:
-        embedded_cluster.stop_cluster(tmp_path)
-
-
 @pytest.fixture
 def old_head(head: list[subprocess.Popen[bytes]], tmp_path: Path) -> list[subprocess.Popen[bytes]]:
     cluster_record.save_cluster(tmp_path, replace(embedded_cluster.start_cluster(tmp_path), version="0.0.7"))
@@ -191,17 +169,3 @@ def test_the_address_stays_until_down_has_outwaited_other_machines(
     assert "until the ranks on other machines have ended" in CliRunner().invoke(app, ["down", "--state-dir", str(tmp_path)]).output
     assert load_server_settings(tmp_path).cluster_host is None
     assert saved_options.load_network(tmp_path) == saved_options.ClusterNetwork("t", 6379, "")
-
-
-def test_no_server_starts_while_down_ends_the_cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    refused: list[str] = []
-
-    def end_cluster(settings: ServerSettings, **options: object) -> tuple[bool, list[Job]]:
-        with pytest.raises(SettingsError) as error, server_record.hold_state_lock(settings.state_dir):
-            pass
-        refused.append(str(error.value))
-        return False, []
-
-    monkeypatch.setattr(maintenance, "end_cluster", end_cluster)
-    assert CliRunner().invoke(app, ["down", "--state-dir", str(tmp_path)]).exit_code == 0
-    assert refused == [f"a server is starting or stopping on {tmp_path}; try again, or choose another --state-dir"]

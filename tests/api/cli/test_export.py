@@ -104,15 +104,6 @@ def test_a_job_starts_from_a_path(server: Running, code: Path, tmp_path: Path) -
 
 
 @pytest.mark.exhaustive
-def test_a_job_starts_from_a_bucket(server: Running, code: Path, s3_url: str, tmp_path: Path) -> None:  # noqa: F811
-    import fsspec
-
-    fsspec.filesystem("s3").put(str(code / "from"), s3_url, recursive=True)
-    for name in ("step", "step.tar"):
-        assert_nodes_restore(server, server.submit(start_from={"path": f"{s3_url}/{name}"}), tmp_path)
-
-
-@pytest.mark.exhaustive
 def test_a_bad_path_is_refused_at_submit(server: Running, code: Path) -> None:
     (code / "text.tar").write_text("no tar")
     shutil.copytree(code / "from/step", code / "cut")

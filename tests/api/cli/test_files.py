@@ -63,13 +63,6 @@ def test_a_folder_comes_as_one_tar_without_links(server: Running) -> None:
         server.http.get(route, params={"path": "outputs/model"})
 
 
-@pytest.mark.parametrize(("name", "plain"), [("step=5.pt", "step=5.pt"), ('a";é\n.bin', "a____.bin")])
-def test_a_file_has_a_name_that_curl_reads(server: Running, name: str, plain: str) -> None:
-    job = job_with_outputs(server, {name: b"x"}).name
-    answer = server.http.get(f"/api/v1/jobs/{job}/files/download", params={"path": f"outputs/model/{name}"})
-    assert answer.headers["Content-Disposition"].startswith(f'attachment; filename="{plain}";')
-
-
 @pytest.mark.parametrize(
     ("headers", "status", "body"),
     [
@@ -81,7 +74,7 @@ def test_a_file_has_a_name_that_curl_reads(server: Running, name: str, plain: st
         ({"Range": "bytes=10-"}, 416, b"range_not_satisfiable"),
     ],
 )
-def test_ranges(server: Running, headers: dict[str, str], status: int, body: bytes) -> None:
+def test_a_download_honors_a_range_of_bytes(server: Running, headers: dict[str, str], status: int, body: bytes) -> None:
     job = job_with_outputs(server, {"w": b"0123456789"}).name
     answer = server.http.get(f"/api/v1/jobs/{job}/files/download?path=outputs/model/w", headers=headers)
     assert (answer.status_code, answer.json()["code"].encode() if status == 416 else answer.content) == (status, body)

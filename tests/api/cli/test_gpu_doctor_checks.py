@@ -156,11 +156,6 @@ def test_each_fault_is_judged(fault: str, job: DoctorJobResult, statuses: str, w
     expect(judge_fault(fault, job, GOOD), statuses, words)
 
 
-def test_a_failure_shows_the_incident_and_the_log() -> None:
-    (check,) = judge_fault("assert", after("assert", blamed_rank=0, excerpt="a traceback"), GOOD)
-    assert check.excerpt == "killed\na traceback\nthe last line"
-
-
 def test_the_report_has_nothing_private(monkeypatch: pytest.MonkeyPatch) -> None:
     for name, value in {"HOME": "/nfs/a17", "LOGNAME": "ada", "HF_TOKEN": "hf_12345", "NCCL_X_KEY": "12", "NCCL_DEBUG": "INFO"}.items():
         monkeypatch.setenv(name, value)

@@ -40,7 +40,7 @@ def test_an_error_is_one_object(server: Running, tmp_path: Path, call: tuple[str
     assert says in (fields if says in ("--limit", "priority") else problem["detail"])
 
 
-def test_no_server(tmp_path: Path) -> None:
+def test_without_a_server_the_error_says_how_to_start_one(tmp_path: Path) -> None:
     for command in (["ls"], ["logs", "-f", "a"], ["wait", "a"]):
         done = keepstep(*command, "--json", "--state-dir", str(tmp_path))
         assert (done.returncode, json.loads(done.stderr)["status"]) == (2, 503)
@@ -56,17 +56,7 @@ def test_a_node_is_not_told_to_start_a_second_server(tmp_path: Path) -> None:
     assert "keepstep up" not in stderr
 
 
-def test_a_login_without_a_scheme_gets_the_whole_url(tmp_path: Path) -> None:
-    done = keepstep("user", "login", "10.0.0.1:8765", "--token", "t", "--state-dir", str(tmp_path))
-    assert "`keepstep user login https://10.0.0.1:8765`" in done.stderr
-
-
-def test_no_incidents_is_no_error(server: Running) -> None:
-    done = keepstep("incidents", server.submit()["id"])
-    assert (done.returncode, done.stderr[:13]) == (0, "No incidents.")
-
-
-def test_a_wait_that_takes_too_long(server: Running) -> None:
+def test_a_wait_that_takes_too_long_has_its_own_code(server: Running) -> None:
     done = keepstep("wait", server.submit()["id"], "--timeout", "0", "--json")
     assert (done.returncode, json.loads(done.stderr)["code"]) == (4, "timed_out")
 

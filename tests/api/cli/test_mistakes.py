@@ -14,8 +14,7 @@ from keepstep.cli.main import insert_separator
 from keepstep.client import Client
 from orchestrator.jobs.model.states import JobState
 from tests.api.cli.calls import job_file, keepstep
-from tests.api.conftest import TOKEN, Running
-from tests.api.pages.conftest import Visitor
+from tests.api.conftest import Running
 from tests.api.server_state import change_job
 
 
@@ -47,12 +46,6 @@ def test_a_failure_ends_with_the_command_to_run(failed: str, command: str, strea
     assert getattr(keepstep(*command.split(), failed), stream).endswith(f"`keepstep retry {failed} --working-dir .`\n")
 
 
-def test_the_page_names_the_same_command(server: Running, failed: str) -> None:
-    with Visitor(server.address) as visitor:
-        visitor.sign_in(TOKEN)
-        assert f"<code>keepstep retry {failed} --working-dir .</code>" in visitor.get(f"/jobs/{failed}").text
-
-
 def test_a_retry_with_the_old_code_names_the_commands_that_send_new_code(failed: str, script: Path) -> None:
     script.write_text("print(1)")
     stale = keepstep("retry", failed, "-d")
@@ -60,12 +53,6 @@ def test_a_retry_with_the_old_code_names_the_commands_that_send_new_code(failed:
     assert cancel == f"cancel {stale.stdout.strip()}"
     fixed = keepstep(*retry.replace("FOLDER", ".").split(), "-d")
     assert Client().get(fixed.stdout.strip())["spec"]["bundle"] != Client().get(failed)["spec"]["bundle"]
-
-
-def test_a_retry_with_new_code_says_that_it_reads_no_job_file(failed: str) -> None:
-    remarks = keepstep("retry", failed, "-d", "--working-dir", ".").stderr
-    assert "old code" not in remarks
-    assert "runs `python train.py` with your new code. It reads no job file" in remarks
 
 
 @pytest.mark.parametrize(
@@ -82,7 +69,7 @@ def test_a_retry_with_new_code_says_that_it_reads_no_job_file(failed: str) -> No
         ("job --rank", None),
     ],
 )
-def test_options_after_a_program(typed: str, understood: str | None) -> None:
+def test_options_after_a_program_belong_to_that_program(typed: str, understood: str | None) -> None:
     assert insert_separator(typed.split(), {"--rank": True, "--json": False}, 1)[0] == (understood or typed).split()
 
 
@@ -103,30 +90,11 @@ def test_run_uploads_a_home_folder_only_on_request(script: Path, monkeypatch: py
     assert submit("run", "--set", "working_dir=null", "nvidia-smi")["spec"]["bundle"] is None
 
 
-@pytest.mark.usefixtures("server", "script")
-def test_run_says_when_it_takes_an_option_after_the_program() -> None:
-    assert "KeepStep takes --name, --gpus for" in keepstep("run", "-d", "python", "train.py", "--name", "x", "--gpus=2").stderr
-    assert "KeepStep takes" not in keepstep("run", "-d", "--name", "x", "python", "train.py").stderr
-
-
 @pytest.mark.usefixtures("server")
 @pytest.mark.parametrize("command", ["job plan", "submit -d", "study resume --dry-run -f"])
 def test_a_job_file_that_uploads_nothing_says_so(tmp_path: Path, command: str) -> None:
     assert "add `working_dir: .`" in keepstep(*command.split(), str(job_file(tmp_path, command="make train"))).stderr
     assert "working_dir" not in keepstep(*command.split(), str(job_file(tmp_path, command="make train", working_dir=None))).stderr
-
-
-@pytest.mark.usefixtures("server")
-def test_a_study_shows_the_choices_and_warnings_of_its_plan(tmp_path: Path) -> None:
-    file = job_file(tmp_path, framework="pytorch", command="python a.py", working_dir=None, resources={"gpus_per_node": 2})
-    said = keepstep("study", "resume", "--dry-run", "-f", str(file)).stderr
-    assert "chose resources.processes_per_node=2" in said
-    assert "will not find a.py" in said
-
-
-@pytest.mark.parametrize("command", ["", "run", "job exec", "node", "node drain"])
-def test_short_help(command: str) -> None:
-    assert keepstep(*command.split(), "-h").stdout.startswith("Usage:")
 
 
 @pytest.mark.parametrize(

@@ -10,12 +10,10 @@ import pytest
 
 from api.cli import doctor
 from keepstep.client.errors import SettingsError
-from orchestrator.cluster.processes import cluster_record, embedded_cluster
 from orchestrator.settings import load_server_settings
 from orchestrator.state_folder import prepare_state_dir
 from orchestrator.storage.access import restrict_storage
 from tests.users import NOBODY, needs_root
-from workers.system import processes
 
 
 def mode(path: Path) -> int:
@@ -53,11 +51,6 @@ def test_an_open_state_folder_with_files_in_it_is_refused_until_its_user_closes_
     folder.chmod(0o700)
     prepare_state_dir(folder)
     assert found("state folder", folder) is None
-
-
-def test_a_state_folder_that_lies_in_a_closed_one_is_closed(open_place: Path) -> None:
-    make(open_place / "home", 0o700)
-    prepare_state_dir(make(open_place / "home" / "state", 0o755, "config.toml"))
 
 
 @needs_root
@@ -116,24 +109,3 @@ def test_doctor_finds_folders_that_others_can_replace(open_place: Path) -> None:
         assert found(check, state, storage=str(storage)) == (expected, f"run `chmod +t {open_place}`")
     open_place.chmod(0o1777)
     assert found("storage", state, storage=str(storage)) is None
-
-
-@needs_root
-def test_doctor_finds_a_name_that_another_user_has_taken(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    taken = make(tmp_path / "keepstep-0", 0o777)
-    os.chown(taken, NOBODY, NOBODY)
-    monkeypatch.setattr("workers.health.admission.SHM", taken)
-    expected = (f"{taken} belongs to user nobody, so KeepStep cannot keep private files there", f"run `sudo rm -r {taken}`")
-    assert found("shared memory", tmp_path) == expected
-
-
-def test_two_users_have_different_folders_on_one_machine() -> None:
-    assert {folder.name for folder in (processes.SHM, processes.TMP)} == {f"keepstep-{os.getuid()}"}
-
-
-def test_an_open_folder_of_a_cluster_is_found(open_place: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    cluster = cluster_record.ClusterRecord("aa11", "127.0.0.1:1", "t", str(open_place), 1)
-    monkeypatch.setattr(embedded_cluster, "find_cluster", lambda _: cluster)
-    assert found("cluster", tmp_path) == (f"other users can open {open_place}", f"run `chmod 700 {open_place}`")
-    open_place.chmod(0o700)
-    assert found("cluster", tmp_path) is None

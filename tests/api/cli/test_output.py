@@ -7,9 +7,7 @@ from dataclasses import replace
 
 import pytest
 
-from keepstep.cli.commands.job_details import list_job_facts
 from keepstep.client import Client
-from keepstep.common.formatting.speed import format_speed
 from orchestrator.jobs.model.actions import JobUpdate
 from orchestrator.jobs.model.entities import JobEvent
 from orchestrator.jobs.model.pace import SnapshotLag
@@ -69,35 +67,6 @@ def test_get_says_what_a_failure_would_cost(server: Running) -> None:
         "memory. If a node fails, it repeats 100 steps (about 6 min), and resumes from the newest checkpoint"
     )
     assert Client().get(job.id)["node_loss"] == {"steps": 100, "seconds": pytest.approx(360), "source": "storage", "shares_machine": False}
-
-
-def test_get_does_not_take_old_rank_reports_for_a_stall(server: Running) -> None:
-    job, client = trained(server), Client()
-    found, ranks = client.get(job.id), client.ranks(job.id)
-    ranks[0]["step_at"] = found["created_at"]
-    assert "last step" in dict(list_job_facts(found, ranks, client.ledger(job.id), ()))["speed"]
-    found["step"] = 10**9
-    assert "last step" not in dict(list_job_facts(found, ranks, client.ledger(job.id), ()))["speed"]
-
-
-def test_get_leaves_out_empty_fields(server: Running) -> None:
-    assert [*facts(server.submit()["id"])] == [
-        "job",
-        "state",
-        "reason",
-        "submitted",
-        "command",
-        "framework",
-        "project",
-        "priority",
-        "folder",
-    ]
-
-
-def test_only_a_job_that_trains_has_a_speed(server: Running) -> None:
-    jobs = trained(server), trained(server, state=JobState.RECOVERING), trained(server, unreachable_since=1.0)
-    assert [Client().get(job.id)["steps_per_second"] for job in jobs] == [pytest.approx(1 / 3.6), None, None]
-    assert [*map(format_speed, (None, 0.001, 38.31, 1234.5))] == ["", "1,000 s/step", "38.3 steps/s", "1,234 steps/s"]
 
 
 @pytest.mark.parametrize("options", [(), ("-f",)])

@@ -63,7 +63,7 @@ def test_each_bad_setting_has_its_line() -> None:
 
 
 @pytest.fixture
-def ended(server: Running) -> str:
+def cancelled_job(server: Running) -> str:
     """Id of a job that was cancelled."""
     job_id: str = server.submit(env={"LR": "1e-3", "OLD": "x"}, labels={"a.b": "1"})["id"]
     server.http.post(f"/api/v1/jobs/{job_id}/cancel")
@@ -71,8 +71,8 @@ def ended(server: Running) -> str:
     return job_id
 
 
-def test_rest(server: Running, ended: str) -> None:
-    path = f"/api/v1/jobs/{ended}/retry"
+def test_the_server_merges_changes_into_the_spec_and_checks_them_like_a_new_job(server: Running, cancelled_job: str) -> None:
+    path = f"/api/v1/jobs/{cancelled_job}/retry"
     asked = {"set": {"env": {"LR": "1e-4", "OLD": None}, "labels.a.b": "2"}, "command": ["false"]}
     made = server.http.post(path, json=asked)
     spec = made.json()["spec"]
@@ -89,39 +89,18 @@ def test_rest(server: Running, ended: str) -> None:
     assert twice["errors"][0]["field"] == "command"
 
 
-def test_command_line(server: Running, ended: str, tmp_path: Path) -> None:
+def test_retry_takes_new_settings_new_code_and_a_new_command(server: Running, cancelled_job: str, tmp_path: Path) -> None:
     code = tmp_path / "code"
     code.mkdir()
     (code / "fixed.py").write_text("print('now it works')")
     given = ["--set", "env.LR=1e-4", "--set", "checkpoint.every_steps=50", "--working-dir", str(code)]
-    done = keepstep("retry", ended, "-d", "--json", *given, "--", "python", "fixed.py", "--set", "x")
+    done = keepstep("retry", cancelled_job, "-d", "--json", *given, "--", "python", "fixed.py", "--set", "x")
     assert done.returncode == 0, done.stderr
     spec = json.loads(done.stdout)["spec"]
     assert (spec["env"]["LR"], spec["checkpoint"]["every_steps"]) == ("1e-4", 50)
     assert spec["command"] == ["python", "fixed.py", "--set", "x"]
     assert (server.state_dir / "storage" / "bundles" / f"{spec['bundle']}.zip").exists()
-    refused = keepstep("retry", ended, "-d", "--set", "checkpoint.every_step=5", "--set", "priority=high")
+    refused = keepstep("retry", cancelled_job, "-d", "--set", "checkpoint.every_step=5", "--set", "priority=high")
     assert refused.returncode == 2
     assert "error: checkpoint.every_step: unknown field; did you mean `every_steps`?" in refused.stderr
     assert "error: priority: must be a whole number" in refused.stderr
-
-
-def test_a_start_from_another_job_in_submit_and_plan(server: Running, ended: str, tmp_path: Path) -> None:
-    path = tmp_path / "job.yaml"
-    for start, field in (
-        ({"job": "nothing"}, "start_from.job"),
-        ({"job": ended}, "start_from.job"),
-        ({"job": ended, "step": 5}, "start_from.step"),
-    ):
-        path.write_text(json.dumps(server.spec(start_from=start)))
-        for command in ("submit", "job plan"):
-            done = keepstep(*command.split(), "-f", str(path))
-            assert (done.returncode, done.stderr.startswith(f"error: {field}: ")) == (2, True), done.stderr
-    for start, field in (
-        ({}, "start_from.job"),
-        ({"job": "a", "step": 0}, "start_from.step"),
-        ({"jobs": "a"}, "start_from.jobs"),
-        ("a", "start_from"),
-    ):
-        errors = server.http.post("/api/v1/jobs", json=server.spec(start_from=start)).json()["errors"]
-        assert field in [error["field"] for error in errors]

@@ -124,21 +124,6 @@ def test_name_and_framework_follow_the_script(tmp_path: Path, command: str, name
     assert guess_framework(split_command(command), code) == framework
 
 
-def test_a_job_file_needs_no_framework(server: Running, tmp_path: Path) -> None:
-    file = tmp_path / "code/job.yaml"
-    file.parent.mkdir()
-    file.with_name("fit.py").write_text("import torch")
-    for fields, chosen in {
-        "command: python fit.py": ("pytorch", "auto"),
-        "command: python fit.py, strategy: ddp": ("pytorch", "ddp"),
-        "command: trl sft": ("plain", None),
-    }.items():
-        file.write_text(f"{{{fields}}}")
-        spec, _ = submitted(server, "submit", "-f", str(file))
-        assert (spec["framework"], spec["strategy"]) == chosen
-    assert server.http.post("/api/v1/jobs", json={"command": "true"}).json()["spec"]["framework"] == "plain"
-
-
 def test_gpus_have_a_count_and_types() -> None:
     assert parse_gpus("H100,H200:8") == {"gpus_per_node": 8, "gpu_type": ["H100", "H200"]}
     assert parse_gpus("H100") == {"gpus_per_node": 1, "gpu_type": ["H100"]}

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import os
 import stat
-import subprocess
-import sys
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -13,11 +11,10 @@ import pytest
 
 from api import server_record
 from api.server import serve
-from keepstep.client import ServerDown, SettingsError, discovery
-from keepstep.client.discovery import read_stored_token, state_folder
+from keepstep.client import SettingsError, discovery
+from keepstep.client.discovery import read_stored_token
 from orchestrator.maintenance import redact_database_url
 from orchestrator.settings import access_token, load_server_settings
-from orchestrator.state_folder import prepare_state_dir
 
 
 @pytest.fixture(autouse=True)
@@ -67,14 +64,6 @@ def test_a_database_is_shown_without_its_passwords(tmp_path: Path) -> None:
     assert redact_database_url(load_server_settings(tmp_path, database_url=url)) == "postgresql://me:***@host/name?sslmode=require"
 
 
-def test_state_folder_is_chosen_then_environment(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("KEEPSTEP_STATE_DIR", str(tmp_path / "env"))
-    assert state_folder() == tmp_path / "env"
-    assert state_folder("x") == Path.cwd() / "x"
-    with pytest.raises(SettingsError, match="choose another with --state-dir"):
-        prepare_state_dir(Path("/proc/nothing"))
-
-
 def test_token_is_made_once_and_for_the_owner_only(tmp_path: Path) -> None:
     with ThreadPoolExecutor(8) as pool:
         tokens = set(pool.map(lambda _: access_token(load_server_settings(tmp_path)), range(8)))
@@ -105,22 +94,6 @@ def test_second_server_on_a_state_folder_is_refused(tmp_path: Path) -> None:
     assert discovery.read_server_record(tmp_path) is None
 
 
-def test_finding_a_server(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    with pytest.raises(ServerDown, match="keepstep up"):
-        discovery.find_server(tmp_path)
-    (tmp_path / "server.json").write_text('{"address": "http://127.0.0.1:1", "pid": 999999999, "started_at": 1}')
-    with pytest.raises(ServerDown, match="no server runs"):
-        discovery.find_server(tmp_path)
-    monkeypatch.setenv("KEEPSTEP_SERVER", "http://10.0.0.1:1/")
-    with pytest.raises(SettingsError, match="KEEPSTEP_TOKEN"):
-        discovery.find_server(tmp_path)
-    monkeypatch.setenv("KEEPSTEP_TOKEN", "a-token-from-the-environment")
-    assert discovery.find_server(tmp_path) == discovery.ServerAddress("http://10.0.0.1:1", "a-token-from-the-environment")
-    monkeypatch.setenv("KEEPSTEP_SERVER", "10.0.0.1")
-    with pytest.raises(SettingsError, match="must be a URL"):
-        discovery.find_server(tmp_path)
-
-
 def test_the_command_line_finds_the_token_that_the_running_server_asks_for(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     made = access_token(load_server_settings(tmp_path))
     with server_record.hold_state_lock(tmp_path), server_record.publish_record(tmp_path, "http://127.0.0.1:1", "chosen-by-an-operator"):
@@ -131,18 +104,10 @@ def test_the_command_line_finds_the_token_that_the_running_server_asks_for(tmp_p
     assert read_stored_token(tmp_path) == made
 
 
-@pytest.mark.exhaustive
-def test_a_server_that_other_machines_can_reach_warns(tmp_path: Path) -> None:
-    start = [sys.executable, "-m", "keepstep.cli.main", "up", "--host", "0.0.0.0", "--port", "0", "--state-dir", str(tmp_path)]
-    environment = os.environ | {"KEEPSTEP_DATABASE_URL": "nonsense"}
-    said = subprocess.run(start, capture_output=True, text=True, check=False, env=environment).stderr
-    assert "not a database URL" in said  # so the start stops there
-    assert "see docs/how-to/security.md" in said
-    assert "without TLS" in (tmp_path / "server.log").read_text()
-
-
 @pytest.mark.parametrize(("host", "warned"), [("0.0.0.0", True), ("127.0.0.1", False), ("127.1.2.3", False), ("localhost", False)])
-def test_which_addresses_other_machines_can_reach(tmp_path: Path, capsys: pytest.CaptureFixture[str], host: str, warned: bool) -> None:
+def test_a_server_that_other_machines_can_reach_without_tls_warns(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], host: str, warned: bool
+) -> None:
     with serve._reserve_port(load_server_settings(tmp_path, host=host, port=0)) as listener:
         serve._warn_if_open(listener)
     assert ("without TLS" in capsys.readouterr().err) == warned

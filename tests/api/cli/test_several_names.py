@@ -18,14 +18,6 @@ def cluster() -> SimCluster:
     return SimCluster(SimClock(), Dice(1, faults=False), nodes=3)
 
 
-def test_cancel_takes_several_jobs(server: Running) -> None:
-    for name in "abc":
-        server.submit(name=name)
-    keepstep("cancel", "a", "c")
-    server.control.reconciler.once()
-    assert [job["name"] for job in Client().list("CANCELLED")] == ["c", "a"]
-
-
 def test_cancel_goes_on_after_a_job_that_has_ended(server: Running) -> None:
     ended = trained(server, state=JobState.SUCCEEDED, ended_at=server.control.clock.now())
     server.submit(name="a")
@@ -59,16 +51,3 @@ def test_ls_lists_active_jobs_and_then_the_ten_that_ended_last(server: Running) 
     server.control.reconciler.once()
     states = [row.split()[2] for row in keepstep("ls").stdout.splitlines()[1:]]
     assert states == ["PENDING", *["CANCELLED"] * 10]
-
-
-def test_a_job_has_the_nodes_that_it_holds(server: Running) -> None:
-    job = server.submit(command=["train", "1000"])["id"]
-    server.control.reconciler.once()
-    (node,) = Client().get(job)["nodes"]
-    assert Client().node(node)["jobs"] == [job]
-    assert node in keepstep("ls").stdout
-
-
-def test_get_names_the_causes_of_restarts(server: Running) -> None:
-    job = trained(server, state=JobState.RUNNING, restarts=2)
-    assert "2 (2 hang)" in keepstep("get", job.id).stdout

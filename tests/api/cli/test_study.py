@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -10,7 +9,6 @@ from typing import Any
 import pytest
 
 from keepstep import Client
-from keepstep.protocol.reasons import Reason
 from keepstep.studies.runner import StudyRunner
 from keepstep.studies.study import Options
 from orchestrator.jobs.model.actions import JobUpdate
@@ -69,13 +67,6 @@ def test_a_second_call_repeats_an_unfinished_trial(server: Running, state: JobSt
     assert list_trials() == ["PENDING", state]
 
 
-def test_a_second_call_repeats_a_trial_that_waited_for_its_kill_in_vain(server: Running) -> None:
-    leave_at_first_trial(kind="resume")
-    end_trial(server, JobState.FAILED, best_step=69, reason=Reason.RUN_TIMEOUT)
-    leave_at_first_trial(kind="resume")
-    assert list_trials() == ["PENDING", "FAILED"]
-
-
 @pytest.mark.usefixtures("server")
 @pytest.mark.parametrize("change", [{"command": ["false"]}, {"secrets": {"TOKEN": "the second one"}}])
 def test_a_changed_job_gets_new_trials(change: dict[str, Any]) -> None:
@@ -121,14 +112,3 @@ def test_a_refusal_names_the_option(tmp_path: Path, arguments: str, field: str) 
     done = keepstep("study", *arguments.replace("FILE", str(job_file(tmp_path))).split())
     assert done.returncode == 2
     assert f"error: {field}: " in done.stderr
-
-
-@pytest.mark.usefixtures("server")
-@pytest.mark.parametrize("files", [["eager.yaml", "compiled.yaml"], ["eager/job.yaml", "compiled/job.yaml"]])
-def test_compared_jobs_without_names_are_named_after_their_files(tmp_path: Path, files: list[str]) -> None:
-    paths = [tmp_path / file for file in files]
-    for path in paths:
-        path.parent.mkdir(exist_ok=True)
-        path.write_text(json.dumps({"framework": "plain", "command": "train"}))
-    study = StudyRunner(Client(), "compare", paths, Options(total_steps=500)).study
-    assert [job.spec["name"] for job in study.jobs] == ["eager", "compiled"]

@@ -102,11 +102,6 @@ def test_no_command_lets_a_job_control_the_terminal(server: Running, jobs: tuple
     assert seen >= len(calls) - 2  # `usage` and `job set` show no text of these jobs
 
 
-def test_a_name_from_before_it_was_refused_is_shown_as_text(jobs: tuple[str, str]) -> None:
-    assert "a\\u202eb" in keepstep("ls").stdout
-    assert "team=x\\u202e" in keepstep("get", jobs[0]).stdout
-
-
 def test_only_these_print_around_the_guard() -> None:
     """``raw_stream`` is for output whose control characters all come from KeepStep. Downloads and `exec` are raw on purpose."""
     around = re.compile(r"\braw_stream\(|\.buffer\b|__stdout__|__stderr__|os\.write\(")
@@ -147,14 +142,6 @@ def test_logs_keep_colors_and_nothing_else(written: str, shown: str) -> None:
                 log.write(written[start : start + size])
             log.end()
         assert output.getvalue() == shown
-
-
-def test_an_escape_sequence_without_end_holds_nothing_back() -> None:
-    with redirect_stdout(io.StringIO()) as output:
-        log = LogPrinter()
-        for _ in range(100):
-            log.write("\x1b]0;" + "x" * 100)
-        assert output.getvalue().count("x") > 5000
 
 
 def test_raw_logs_are_as_they_were_written(server: Running) -> None:

@@ -15,7 +15,7 @@ from keepstep.cli.main import app
 from keepstep.client.discovery import find_server, store_login
 from keepstep.client.errors import SettingsError
 from orchestrator.cluster.processes.cluster_network import choose_network, resolve_host
-from orchestrator.cluster.processes.cluster_record import ClusterRecord, default_size, load_cluster, save_cluster
+from orchestrator.cluster.processes.cluster_record import ClusterRecord, load_cluster, save_cluster
 from orchestrator.saved_options import ClusterNetwork, forget_host, save_network
 from orchestrator.settings import load_server_settings
 from workers.system.ray_tls import list_local_hosts
@@ -51,14 +51,6 @@ def test_the_token_and_the_port_stay(tmp_path: Path) -> None:
         with pytest.raises(SettingsError, match=f"another program has port {known.port}"):
             choose_network(tmp_path, addresses[0])
     assert choose_network(tmp_path, addresses[0]) == known
-
-
-@pytest.mark.parametrize(
-    ("last", "last_host", "is_joinable", "size"),
-    [((3, 0), "", True, (1, None)), ((3, 2), "", False, (3, 2)), ((0, 2), "a", True, (0, 2)), ((0, 2), "a", False, (1, 2))],
-)
-def test_the_default_size(last: tuple[int, int], last_host: str, is_joinable: bool, size: tuple[int, int | None]) -> None:
-    assert default_size(ClusterRecord("id", "a:1", "token", "", *last, host=last_host), is_joinable) == ClusterRecord("", "", "", "", *size)
 
 
 def test_the_certificate_lasts_as_long_as_the_host(tmp_path: Path) -> None:

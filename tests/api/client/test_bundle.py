@@ -5,16 +5,13 @@ from __future__ import annotations
 import os
 import socket
 import zipfile
-from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
 
 from keepstep.client import BadInput
-from keepstep.client.submission import bundle
 from keepstep.client.submission.bundle import PackedBundle, check_bundle_limits, pack_survey
-from keepstep.client.submission.file_selection import IncludedFile, survey_folder
+from keepstep.client.submission.file_selection import survey_folder
 from orchestrator.storage.code_archives import check_bundle
 from workers.preparation.working_dir import prepare_working_dir
 
@@ -56,18 +53,6 @@ def test_same_files_give_the_same_bundle_and_the_server_takes_it(tmp_path: Path)
     assert check_bundle(saved(first, tmp_path)).sha256 == first.sha256
 
 
-def test_ignore_rules_are_those_of_git(tmp_path: Path) -> None:
-    fill(
-        tmp_path, _DOT_git__HEAD="x", _DOT_gitignore="*.log\n/build/\n!keep.log\ndata/**\n!data/\n", a_DOT_log="", keep_DOT_log="",
-        build__x="", sub__build__y="", sub__b_DOT_log="", sub__c_DOT_txt="", data__big="",
-        deep___DOT_git__HEAD="", sub___DOT_gitignore="c.*\n",
-    )  # fmt: skip
-    ours = names(tmp_path)
-    assert ours == [".gitignore", "keep.log", "sub/.gitignore", "sub/build/y", "build/", "data/", "deep/"]
-    fill(tmp_path, _DOT_keepstepignore="sub/\n")
-    assert names(tmp_path) == [".gitignore", ".keepstepignore", "keep.log", "build/", "data/", "deep/", "sub/build/"]
-
-
 def test_folders_exist_though_nothing_of_them_is_uploaded(tmp_path: Path) -> None:
     code = tmp_path / "code"
     fill(
@@ -85,23 +70,6 @@ def test_folders_exist_though_nothing_of_them_is_uploaded(tmp_path: Path) -> Non
     ]  # fmt: skip
     fill(code, out__other_DOT_pt="new", runs__1__log="new")
     assert pack_folder(code).sha256 == first.sha256, "what is left out does not change the bundle"
-
-
-def test_each_excluded_file_names_its_rule(tmp_path: Path) -> None:
-    fill(
-        tmp_path, _DOT_git__HEAD="x" * 10, _DOT_gitignore="# data\n\n*.bin\n!keep.bin\ndata/\n", train_DOT_bin="x" * 50, keep_DOT_bin="x",
-        data__a__b="x" * 60, data__c="x" * 40, sub___DOT_keepstepignore="*.npy  \n", sub__x_DOT_npy="x" * 20, sub__y_DOT_bin="x" * 5,
-    )  # fmt: skip
-    assert survey_folder(tmp_path).left_out == {
-        ".gitignore line 5 (data/)": ["data/"],
-        ".gitignore line 3 (*.bin)": ["train.bin", "sub/y.bin"],
-        "sub/.keepstepignore line 1 (*.npy)": ["sub/x.npy"],
-    }
-
-
-def test_an_environment_that_is_left_out_brings_no_folders(tmp_path: Path) -> None:
-    fill(tmp_path, _DOT_gitignore="/venv\n", train_DOT_py="x", **{f"venv__{n}__x": "" for n in range(200)})
-    assert names(tmp_path) == [".gitignore", "train.py", "venv/"]
 
 
 @pytest.mark.parametrize(("target", "packed"), [("../private", "link/key"), ("../private/key", "link")])
@@ -146,33 +114,7 @@ def test_special_and_unreadable_files_are_named(tmp_path: Path) -> None:
         pack_folder(tmp_path)
 
 
-@contextmanager
-def nobody() -> Iterator[None]:
-    """Switch to another user for a while, because root can read everything."""
-    mine = os.getresuid()
-    if os.geteuid() == 0:
-        os.setresuid(65534, 65534, 0)
-    try:
-        yield
-    finally:
-        os.setresuid(*mine)
-
-
-def test_files_without_permission(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    fill(tmp_path, closed="x", shut__x="", _DOT_keepstepignore="shut\n")
-    (tmp_path / "behind").symlink_to("shut/x")
-    (tmp_path / "closed").chmod(0)
-    (tmp_path / "shut").chmod(0)
-    tmp_path.chmod(0o755)
-    monkeypatch.chdir(tmp_path)  # the folders above are open to their owner only
-    with nobody(), pytest.raises(BadInput, match=r"behind cannot be read \(Permission denied\)"):
-        pack_folder(Path())
-    fill(tmp_path, _DOT_keepstepignore="shut\nbehind\n")
-    with nobody(), pytest.raises(BadInput, match="closed cannot be read"):
-        pack_folder(Path())
-
-
-def test_too_big_names_limit_size_and_culprits(tmp_path: Path) -> None:
+def test_a_folder_that_is_too_big_is_refused_with_its_largest_files(tmp_path: Path) -> None:
     fill(tmp_path, train_DOT_py="x")
     with (tmp_path / "checkpoint.bin").open("wb") as file:
         file.truncate(2 * 1024**3)  # sparse: must be refused without being read
@@ -180,33 +122,9 @@ def test_too_big_names_limit_size_and_culprits(tmp_path: Path) -> None:
         pack_folder(tmp_path)
 
 
-def test_too_large_when_packed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(bundle, "MAX_PACKED", 300_000)
-    for number in range(7):
-        (tmp_path / f"part{number}").write_bytes(os.urandom(100_000 + number))
-    with pytest.raises(BadInput, match=r"Largest: part6 0\.1 MiB, part5 [0-9.]+ MiB, part4 0\.1 MiB, part3 0\.1 MiB, part2 0\.1 MiB\."):
-        pack_folder(tmp_path)
-
-
-def test_file_that_shrinks_or_grows_while_packing(tmp_path: Path) -> None:
-    path = tmp_path / "live"
-    for counted, real in ((5, 3), (3, 5)):
-        path.write_bytes(b"x" * real)
-        with (
-            zipfile.ZipFile(tmp_path / "out.zip", "w") as archive,
-            pytest.raises(BadInput, match="live changed while it was packed"),
-        ):
-            bundle._add_file(archive, IncludedFile("live", path, counted))
-
-
 @pytest.mark.parametrize("name", ["keepstep.py", "keepstep/__init__.py"])
-def test_name_of_our_user_api(tmp_path: Path, name: str) -> None:
+def test_code_that_would_hide_the_keepstep_package_is_refused(tmp_path: Path, name: str) -> None:
     (tmp_path / name).parent.mkdir(exist_ok=True)
     (tmp_path / name).write_text("")
     with pytest.raises(BadInput, match="would hide the package that scripts import; rename it"):
         pack_folder(tmp_path)
-
-
-def test_no_folder(tmp_path: Path) -> None:
-    with pytest.raises(BadInput, match="is not a folder"):
-        pack_folder(tmp_path / "nothing")

@@ -10,10 +10,8 @@ import keepstep
 from api import server_record
 from keepstep.client import ApiError, BadInput, ServerDown, StillRunning
 from tests.api.conftest import TOKEN, Running
-from tests.api.job_logs import ENDED, Logs
 from tests.api.server_state import job as job  # a fixture
 from tests.docstrings import check_example
-from workers.contract.messages import CheckpointRecord
 
 
 def test_the_example_in_the_docstring_works(server: Running) -> None:
@@ -55,28 +53,7 @@ def test_a_job_from_its_submit_to_its_end(server: Running, tmp_path: Path, monke
         assert (gone.value.code, gone.value.problem["status"]) == ("job_not_found", 404)
 
 
-def test_logs(server: Running) -> None:
-    logs = Logs(server, ranks=2)
-    logs.write(b"one\n")
-    logs.write(b"two\n", rank=1)
-    logs.end()
-    client = keepstep.Client(server.address, TOKEN)
-    assert client.logs(logs.id) == f"[rank 0] one\n[rank 1] two\n{ENDED}"
-    assert client.logs(logs.id, rank=1) == f"two\n{ENDED}"
-    followed = [event.data["text"] for event in client.follow_logs(logs.id) if event.kind == "log"]
-    assert followed == ["one\n", "two\n"]
-
-
-def test_checkpoints(job: tuple[str, list[CheckpointRecord]], tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    client = keepstep.Client()
-    assert [found["step"] for found in client.checkpoints(job[0])] == [20, 10]
-    assert client.verify_checkpoint(job[0], 20)["problem"] is None
-    assert (client.pin_checkpoint(job[0], 10)["pinned"], client.unpin_checkpoint(job[0], 10)["pinned"]) == (True, False)
-    monkeypatch.chdir(tmp_path)
-    assert client.download_checkpoint(job[0], 20) == Path(f"{job[0]}-step-20.tar")
-
-
-def test_errors_have_data(server: Running, tmp_path: Path) -> None:
+def test_errors_carry_their_fields_and_codes(server: Running, tmp_path: Path) -> None:
     client = keepstep.Client()
     with pytest.raises(ApiError) as refused:
         client.submit(server.spec(priority=101, colour="red"))

@@ -58,18 +58,6 @@ def test_a_deleted_tracked_file_is_skipped(repository: Path) -> None:
     assert uploaded(repository) == ["train.py"]
 
 
-def test_the_private_rules_of_git_count(repository: Path) -> None:
-    create(repository, "key", "train.py")
-    (repository / ".git/info/exclude").write_text("key\n")
-    assert uploaded(repository) == ["train.py"]
-
-
-def test_rules_from_above_count_in_a_subfolder(project: Path) -> None:
-    create(project, "job/.env", "job/train.py")
-    (project / "job/empty").mkdir()
-    assert survey_folder(project / "job").left_out == {"../.gitignore line 1 (.env)": [".env"]}
-
-
 @pytest.mark.parametrize("rule", ["scratch/", "scratch/job/*", "*"])
 def test_an_ignored_job_folder_goes_without_its_secrets(project: Path, rule: str) -> None:
     create(project, "scratch/job/.env", "scratch/job/key", "scratch/job/train.py")

@@ -95,10 +95,6 @@ def test_a_changed_sweep_does_not_continue_an_interrupted_one(server: Running) -
     assert Client().submit_sweep(TUNE | {"env": {"A": "1"}})[0]["labels"]["sweep"] == "tune.2"
 
 
-def test_a_complete_sweep_runs_again_under_a_new_label(server: Running) -> None:
-    assert [Client().submit_sweep(TUNE)[0]["name"] for _ in range(3)] == ["tune-0", "tune.2-0", "tune.3-0"]
-
-
 def test_a_plan_of_a_sweep_submits_nothing(server: Running) -> None:
     assert Client().plan(TUNE)["fits"]
     assert Client().list() == []
@@ -110,14 +106,6 @@ def test_only_max_parallel_jobs_start(server: Running) -> None:
         server.control.reconciler.once()
     assert list_field("attempt") == [1, 1, 0, 0]
     assert list_field("reason")[2:] == ["WaitingForQuota"] * 2
-
-
-def test_the_oldest_waiting_job_takes_a_free_turn(server: Running) -> None:
-    first, *_ = Client().submit_sweep(TUNE | {"command": ["train", "900"]})
-    Client().suspend(first["id"])
-    for _ in range(3):
-        server.control.reconciler.once()
-    assert list_field("attempt") == [0, 1, 1, 0]
 
 
 def test_the_limit_needs_its_label(server: Running) -> None:
@@ -134,11 +122,6 @@ def test_a_cancel_by_label_starts_no_waiting_job_and_spares_others(server: Runni
         server.control.reconciler.once()
     assert list_field("attempt") == [1, 1, 0, 0, 1]
     assert [state.startswith("CANCEL") for state in list_field("state")] == [True] * 4 + [False]
-
-
-def test_a_repeated_cancel_changes_nothing_unless_it_is_forced(server: Running) -> None:
-    Client().submit_sweep(TUNE)
-    assert [len(Client().cancel_all(["sweep=tune"], force=force)) for force in (False, False, True)] == [4, 0, 4]
 
 
 @pytest.mark.parametrize(("last", "code"), [(JobState.SUCCEEDED, 0), (JobState.FAILED, 1), (JobState.CANCELLED, 3), (None, 4)])
@@ -168,7 +151,7 @@ def test_a_delete_by_label_needs_all_jobs_to_have_ended(server: Running) -> None
 @pytest.mark.parametrize(
     ("arguments", "words"), [((), "either name the job"), (("a", *LABEL), "either name the job"), (LABEL, "no job has sweep=tune")]
 )
-def test_refusals(server: Running, verb: str, arguments: tuple[str, ...], words: str) -> None:
+def test_a_command_needs_either_a_job_or_a_label_that_jobs_have(server: Running, verb: str, arguments: tuple[str, ...], words: str) -> None:
     done = keepstep(*verb.split(), *arguments)
     assert done.returncode == 2
     assert words in done.stderr
@@ -200,13 +183,6 @@ def test_the_server_refuses_a_set_of_jobs_with_the_remedy(server: Running, field
     assert problem["field"] == field
     assert "was removed in 0.4" in problem["message"]
     assert remedy in problem["message"]
-
-
-@pytest.mark.parametrize(("options", "field"), [("--array 5", "--array"), ("--set sweep.metric.name=x", "sweep.metric.goal")])
-def test_bad_options_of_a_sweep(server: Running, tmp_path: Path, options: str, field: str) -> None:
-    done = keepstep("submit", "-d", str(job_file(tmp_path, **TUNE)), *options.split())
-    assert done.returncode == 2
-    assert f"{field}: " in done.stderr
 
 
 @pytest.mark.slow

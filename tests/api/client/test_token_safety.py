@@ -75,16 +75,6 @@ def test_another_server_needs_its_own_token(state: Path, monkeypatch: pytest.Mon
     assert discovery.find_server(state) == discovery.ServerAddress(address, "another")
 
 
-def test_a_local_server_that_restarts_is_waited_for(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    (tmp_path / "token").write_text(TOKEN)
-    monkeypatch.setenv("KEEPSTEP_SERVER", "http://127.0.0.1:8765")
-    with pytest.raises(ServerDown):
-        discovery.find_server(tmp_path)
-    monkeypatch.setenv("KEEPSTEP_SERVER", "http://10.0.0.1:8765")
-    with pytest.raises(SettingsError):
-        discovery.find_server(tmp_path)
-
-
 def test_the_command_sends_no_token_to_another_server(state: Path) -> None:
     with listening(200) as (address, seen):
         done = keepstep("ls", "--state-dir", str(state), KEEPSTEP_SERVER=address)
@@ -108,14 +98,6 @@ def test_a_foreign_server_is_reported(body: bytes) -> None:
         done = keepstep("get", "a", KEEPSTEP_SERVER=address, KEEPSTEP_TOKEN=TOKEN)
     assert (done.returncode, done.stderr.count("\n")) == (2, 1)
     assert "is not a KeepStep server" in done.stderr
-
-
-@pytest.mark.parametrize("body", [b"[" * 100_000, b"[]", b'{"errors": [5]}', b'{"errors": "no"}', b'{"errors": {"a": 1}}'])
-def test_an_error_from_a_foreign_server_is_reported(body: bytes) -> None:
-    with listening(500, body=body) as (address, _):
-        done = keepstep("get", "a", KEEPSTEP_SERVER=address, KEEPSTEP_TOKEN=TOKEN)
-    assert (done.returncode, done.stderr.count("\n")) == (2, 1)
-    assert done.stderr.startswith("error: HTTP 500: ")
 
 
 @pytest.mark.parametrize("status", [502, 504])

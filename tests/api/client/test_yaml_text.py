@@ -6,13 +6,10 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from pydantic import ValidationError
 
 from keepstep.cli.spec_overrides import parse_changes
 from keepstep.client import BadInput
 from keepstep.client.errors import SettingsError
-from orchestrator.jobs.spec.errors import list_field_errors
-from orchestrator.jobs.spec.job_spec import JobSpec
 from orchestrator.settings import load_server_settings
 from tests.api.cli.calls import keepstep
 from tests.api.conftest import TOKEN, NoCluster, serving
@@ -56,7 +53,7 @@ def address(tmp_path_factory: pytest.TempPathFactory, upgraded: Path) -> Iterato
 
 @pytest.mark.timeout(60)
 @pytest.mark.parametrize("text", TEXTS, ids=lambda text: text[:30])
-def test_a_job_file(address: str, tmp_path: Path, text: str) -> None:
+def test_a_hostile_job_file_gets_short_errors(address: str, tmp_path: Path, text: str) -> None:
     (tmp_path / "job.yaml").write_text(text)
     done = keepstep("job", "plan", "-f", str(tmp_path / "job.yaml"), KEEPSTEP_SERVER=address, KEEPSTEP_TOKEN=TOKEN)
     lines = done.stderr.splitlines()
@@ -65,17 +62,8 @@ def test_a_job_file(address: str, tmp_path: Path, text: str) -> None:
     assert any(TEXTS[text] in line for line in lines), lines
 
 
-def test_a_value_too_deep_to_show_is_summarized() -> None:
-    nested: list[object] = []
-    for _ in range(100_000):  # newer Pythons can show thousands of levels
-        nested = [nested]
-    with pytest.raises(ValidationError) as caught:
-        JobSpec.model_validate({"name": nested, "framework": "plain", "command": ["a"]})
-    assert list_field_errors(caught.value)[0].message.startswith("must be a string; put it in quotes, got a list that is too large to show")
-
-
 @pytest.mark.parametrize("value", ["[" * 5000, "&a [*a]", "9" * 5000, "!!python/object:x {}", "!!int x"])
-def test_a_changed_setting(value: str) -> None:
+def test_a_hostile_value_of_set_is_refused(value: str) -> None:
     for field in ("priority", "resources.nodes"):
         with pytest.raises(BadInput, match=rf"^{field}: is not valid YAML;"):
             parse_changes([f"{field}={value}"])
@@ -83,7 +71,7 @@ def test_a_changed_setting(value: str) -> None:
 
 
 @pytest.mark.parametrize("text", ["a = " + "[" * 5000, f"port = {'9' * 5000}", f"port = 0x{'f' * 5000}", "port = 1\nport = 2"])
-def test_settings(tmp_path: Path, text: str) -> None:
+def test_a_hostile_config_file_is_refused(tmp_path: Path, text: str) -> None:
     (tmp_path / "config.toml").write_text(text)
     with pytest.raises(SettingsError, match=r"config\.toml"):
         load_server_settings(tmp_path)

@@ -38,28 +38,28 @@ SPECS = {  # fields added to a valid spec -> (field, part of the message)
 
 
 @pytest.fixture(scope="module")
-def strict(tmp_path_factory: pytest.TempPathFactory, upgraded: Path) -> Iterator[Running]:
+def shared_server(tmp_path_factory: pytest.TempPathFactory, upgraded: Path) -> Iterator[Running]:
     """One for many tests, with a job `a`. It must refuse all that they ask for."""
-    with serving(tmp_path_factory.mktemp("strict"), upgraded, NoCluster()) as running:
+    with serving(tmp_path_factory.mktemp("shared_server"), upgraded, NoCluster()) as running:
         running.submit(name="a")
         yield running
 
 
 @pytest.mark.parametrize("beside", SPECS, ids=lambda text: text[:40])
-def test_specs(strict: Running, beside: str) -> None:
+def test_a_bad_value_in_a_spec_names_its_field_and_limit(shared_server: Running, beside: str) -> None:
     field, message = SPECS[beside]
     for path in ("jobs", "jobs/plan"):
-        answer = strict.http.post(f"/api/v1/{path}", content=f"{{{beside}, {REST}}}")
+        answer = shared_server.http.post(f"/api/v1/{path}", content=f"{{{beside}, {REST}}}")
         assert (answer.status_code, answer.json()["code"]) == (422, "invalid_input")
         (problem,) = answer.json()["errors"]
         assert problem["field"] == field
         assert message in problem["message"]
-    assert [job["name"] for job in strict.http.get("/api/v1/jobs").json()["items"]] == ["a"]
+    assert [job["name"] for job in shared_server.http.get("/api/v1/jobs").json()["items"]] == ["a"]
 
 
 @pytest.mark.parametrize("body", [b"", b"null", b"[]", b'"x"', b"{}x", b"[" * 100_000, "{}".encode("utf-16"), b'{"name": "a\xed\xa0\x80"}'])
-def test_bodies_that_are_not_mappings_are_refused(strict: Running, body: bytes) -> None:
-    answer = strict.http.post("/api/v1/jobs", content=body)
+def test_bodies_that_are_not_mappings_are_refused(shared_server: Running, body: bytes) -> None:
+    answer = shared_server.http.post("/api/v1/jobs", content=body)
     assert (answer.status_code, [problem["field"] for problem in answer.json()["errors"]]) == (422, ["spec"])
 
 
@@ -95,9 +95,9 @@ def test_bodies_are_counted_as_they_come(server: Running) -> None:
         assert "1048576 bytes" in answer.json()["detail"]
 
 
-def test_at_most_a_hundred_bad_fields_are_reported(strict: Running) -> None:
+def test_at_most_a_hundred_bad_fields_are_reported(shared_server: Running) -> None:
     for bad, more in ((30, "11 others"), (4000, "more than 80 others")):  # command is missing too
-        answer = strict.http.post("/api/v1/jobs", json={f"f{number}": 1 for number in range(bad)})
+        answer = shared_server.http.post("/api/v1/jobs", json={f"f{number}": 1 for number in range(bad)})
         assert len(answer.json()["errors"]) == min(bad + 1, 100)
         assert answer.json()["detail"].endswith(f" and {more}")
 
@@ -140,8 +140,8 @@ PARAMETERS = [
 
 
 @pytest.mark.parametrize(("path", "field", "message"), PARAMETERS, ids=lambda text: text[:40])
-def test_parameters(strict: Running, path: str, field: str, message: str) -> None:
-    answer = strict.http.get(f"/api/v1/{path}")
+def test_a_bad_parameter_names_its_limit(shared_server: Running, path: str, field: str, message: str) -> None:
+    answer = shared_server.http.get(f"/api/v1/{path}")
     assert (answer.status_code, answer.json()["code"]) == (422, "invalid_input")
     (problem,) = answer.json()["errors"]
     assert problem["field"] == field
@@ -172,19 +172,19 @@ def test_parameters_that_no_route_takes_are_refused(server: Running) -> None:
     ("Idempotency-Key", "é".encode(), "jobs"), ("Last-Event-ID", b"9223372036854775808", "jobs/a/events"),
     ("Last-Event-ID", b"x", "jobs/a/events"), ("Last-Event-ID", b"x" * 50_000, "jobs/a/logs"),
 ])  # fmt: skip
-def test_headers(strict: Running, name: str, value: bytes, path: str) -> None:
-    body = json.dumps(strict.spec())
+def test_a_bad_header_is_named(shared_server: Running, name: str, value: bytes, path: str) -> None:
+    body = json.dumps(shared_server.spec())
     headers = [(name.encode(), value), (b"Accept", b"text/event-stream")]
-    answer = strict.http.request("POST" if path == "jobs" else "GET", f"/api/v1/{path}", headers=headers, content=body)
+    answer = shared_server.http.request("POST" if path == "jobs" else "GET", f"/api/v1/{path}", headers=headers, content=body)
     assert (answer.status_code, [problem["field"] for problem in answer.json()["errors"]]) == (422, [name])
 
 
 @pytest.mark.timeout(60)
-def test_an_id_that_fits_in_many_ways_is_refused_at_once(strict: Running) -> None:
+def test_an_id_that_fits_in_many_ways_is_refused_at_once(shared_server: Running) -> None:
     headers = {"Last-Event-ID": "a1.g1:" + "1=a.1234567" * 100 + "!"}
-    assert strict.http.get("/api/v1/jobs/a/logs", headers=headers).status_code == 422
+    assert shared_server.http.get("/api/v1/jobs/a/logs", headers=headers).status_code == 422
 
 
 @pytest.mark.parametrize("path", ["jobs/%00", "jobs/%ED%A0%80", "jobs/%ff", "jobs/a%2Fb", "jobs/%00/events", "jobs/%00/logs"])
-def test_names_that_no_job_can_have(strict: Running, path: str) -> None:
-    assert strict.http.get(f"/api/v1/{path}").status_code == 404
+def test_a_name_that_no_job_can_have_is_not_found(shared_server: Running, path: str) -> None:
+    assert shared_server.http.get(f"/api/v1/{path}").status_code == 404

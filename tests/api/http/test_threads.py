@@ -17,7 +17,7 @@ CLIENTS = 60  # more than all threads that Starlette would give to all routes to
 
 
 @pytest.mark.slow
-def test_requests_of_one_kind_hang(server: Running, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_hanging_requests_of_one_kind_block_no_others(server: Running, monkeypatch: pytest.MonkeyPatch) -> None:
     begun, free, plan = threading.Semaphore(0), threading.Event(), JobPlanner.plan
 
     def hanging(*arguments: Any) -> Any:

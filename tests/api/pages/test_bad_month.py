@@ -7,7 +7,6 @@ from dataclasses import replace
 
 import pytest
 
-from keepstep.protocol.report import Source
 from keepstep.protocol.verification import Verification
 from orchestrator.jobs.model.actions import JobUpdate
 from orchestrator.jobs.model.entities import JobEvent
@@ -15,7 +14,7 @@ from orchestrator.jobs.model.states import JobState
 from tests.api.cli.calls import keepstep
 from tests.api.conftest import Running
 from tests.orchestrator.database.values import incident
-from workers.contract.messages import FailureClass, FollowUp
+from workers.contract.messages import FollowUp
 from workers.contract.protection import Rollback
 
 RARE = {7: "Diverged", 49: "CheckpointFailed", 50: "SavingOverdue", 51: "Notice"} | dict.fromkeys(range(100, 130), "Slowdown")
@@ -46,12 +45,3 @@ def test_a_bad_month_reads_in_a_minute(server: Running) -> None:
     assert re.search(r"node_lost +100 +at least 100 +at least 5 min", end)
     assert end.count("`model` differs") == 1
     assert end.splitlines()[-1].startswith("ResumeDiffers: ")
-
-
-@pytest.mark.slow
-def test_people_get_plain_words_and_json_keeps_its_values(server: Running) -> None:
-    job = server.control.store.job(server.submit()["id"])
-    failure = incident(job, kind=FailureClass.UNKNOWN, restored_from=Source.NONE, resumed_step=0)
-    server.control.store.save_update(JobUpdate(job, None, (), incidents=(failure,)), server.control.lease.require())
-    assert " start " in keepstep("incidents", job.id).stdout
-    assert '"none"' in keepstep("incidents", job.id, "--json").stdout

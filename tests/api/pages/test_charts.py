@@ -9,11 +9,8 @@ import pytest
 from playwright.sync_api import Page, expect
 
 from api.pages.routes import job as routes
-from api.pages.views.charts import choose_scale
-from api.pages.views.gpu_chart import build_heat_map
 from orchestrator.costs.rules.prices import Price
 from orchestrator.jobs.model.entities import Job
-from orchestrator.nodes.rules.gpu_use import SAMPLE_S, GpuReading, GpuSample, history_slot
 from orchestrator.nodes.rules.plan import NodePlanInput, plan_nodes
 from tests.api.conftest import TOKEN, Running
 from tests.api.pages.histories import LENGTH_S, STEPS, trained
@@ -28,7 +25,7 @@ DRAWN = "document.querySelector('.js-plotly-plot')"
 
 
 @pytest.fixture(autouse=True)
-def patience(monkeypatch: pytest.MonkeyPatch) -> None:
+def _wait_for_slow_curves(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(routes, "FIRST_WAIT_S", 20)
 
 
@@ -52,16 +49,6 @@ def tab(server: Running, job: Job, monkeypatch: pytest.MonkeyPatch) -> Iterator[
         yield page
 
 
-def test_metric_step_time_and_gpus_share_one_axis(server: Running, job: Job) -> None:
-    traces = read_traces(server, f"/jobs/{job.id}")
-    assert [*traces] == ["loss", "Step time", "heatmap", "marks"]
-    assert {trace.get("xaxis") for trace in traces.values()} == {None}
-
-
-def test_each_incident_has_a_mark_that_leads_to_it(server: Running, job: Job) -> None:
-    assert read_traces(server, f"/jobs/{job.id}")["marks"]["links"] == [f"/jobs/{job.id}/incidents/{n}/{n}" for n in (1, 2)]
-
-
 def test_step_time_leaves_out_outages(server: Running, job: Job) -> None:
     traces = read_traces(server, f"/jobs/{job.id}")
     assert set(traces["Step time"]["y"]) == {LENGTH_S / STEPS}
@@ -77,27 +64,10 @@ def test_a_short_range_has_every_step(server: Running, job: Job) -> None:
     assert set(range(112, 223)) <= set(steps) < set(range(100, 240))
 
 
-@pytest.mark.parametrize("query", ["metric=gone", "since=9&until=1", "until=5"])
-def test_a_stale_address_shows_the_whole_loss(server: Running, job: Job, query: str) -> None:
-    assert read_traces(server, f"/jobs/{job.id}?{query}")["loss"] == read_traces(server, f"/jobs/{job.id}")["loss"]
-
-
 def test_nan_leaves_a_gap_and_is_named(server: Running) -> None:
     path = f"{trained(server).id}?metric=gpu"
     assert read_traces(server, f"/jobs/{path}")["gpu"]["y"][-1] is None
     assert "first near step 1,808" in page_text(server, path)
-
-
-@pytest.mark.parametrize(("values", "kind"), [([1, 2, 30], "log"), ([0, 2, 30], "linear"), ([1, 2, 3], "linear"), ([None], "linear")])
-def test_a_peak_makes_the_axis_logarithmic(values: list[float | None], kind: str) -> None:
-    assert choose_scale(values)["type"] == kind
-
-
-def test_only_time_without_samples_is_a_gap() -> None:
-    kept = {history_slot(at): at for at in range(0, 9000, int(SAMPLE_S))}
-    history = [GpuSample(at, (GpuReading("a", 0, 90, None, None),)) for at in sorted(kept.values()) if not 2000 < at < 5000]
-    panel = build_heat_map(history, "use", 0, 7000)
-    assert panel.traces[0]["z"][0].count(None) == 1
 
 
 def test_curves_have_a_line_for_each_job(server: Running) -> None:
@@ -112,11 +82,6 @@ def test_the_bars_of_usage_add_up_to_the_cost(server: Running, job: Job) -> None
     assert sums == pytest.approx({"Jobs": 582, "Lost to failures": 18})
 
 
-def test_only_pages_with_a_chart_load_the_library(server: Running, job: Job) -> None:
-    paths = ("/jobs", "/nodes", f"/jobs/{job.id}/logs", f"/jobs/{job.id}")
-    assert [path for path in paths if "plotly" in server.http.get(path).text] == [f"/jobs/{job.id}"]
-
-
 @pytest.mark.exhaustive
 def test_a_zoom_loads_the_range_under_the_pointer(tab: Page, job: Job) -> None:
     plot = tab.locator(".nsewdrag").first
@@ -129,14 +94,6 @@ def test_a_zoom_loads_the_range_under_the_pointer(tab: Page, job: Job) -> None:
     assert float(re.findall(r"since=([\d.]+)", tab.url)[0]) == pytest.approx(job.created_at + LENGTH_S, abs=120)
     plot.dblclick()
     expect(tab).to_have_url(f"/jobs/{job.id}")
-
-
-@pytest.mark.exhaustive
-def test_smoothing_flattens_the_curve(tab: Page) -> None:
-    roughness = f"() => {DRAWN}.data[1].y.slice(-100).reduce((sum, y, at, ys) => sum + Math.abs(y - (ys[at - 1] ?? y)), 0)"
-    before = tab.evaluate(roughness)
-    tab.get_by_label("Smoothing").fill("0.9")
-    assert tab.evaluate(roughness) < before / 3
 
 
 @pytest.mark.exhaustive

@@ -24,6 +24,6 @@ CASES = {
 
 
 @pytest.mark.parametrize("call", CASES)
-def test_filter(call: str) -> None:
+def test_a_template_filter_formats_values_for_people(call: str) -> None:
     formatted = TEMPLATES.compile_expression(f"value | {call}")
     assert {value: formatted(value=value, now=NOW) for value in CASES[call]} == CASES[call]

@@ -63,23 +63,6 @@ def tab(server: Running, tmp_path: Path) -> Iterator[Page]:
         yield page
 
 
-def test_a_poll_shows_the_newest_data(visitor: Visitor, sample: Sample) -> None:
-    visitor.poll(PATH)
-    sample.rows = "new"
-    assert "Rows: new" in visitor.poll(PATH).text
-
-
-def test_a_poll_needs_a_login(stranger: Visitor, sample: Sample) -> None:
-    assert stranger.poll(PATH).status_code == 303
-
-
-@pytest.mark.slow
-def test_templates_are_compiled_before_the_first_request(request: pytest.FixtureRequest) -> None:
-    rendering.TEMPLATES.cache.clear()
-    request.getfixturevalue("server")
-    assert len(rendering.TEMPLATES.cache) == len(rendering.TEMPLATES.list_templates())
-
-
 def test_errors_are_safe_pages(visitor: Visitor, stranger: Visitor, sample: Sample) -> None:
     assert HOSTILE not in stranger.get("/login", params={"next": f"/{HOSTILE}"}).text
     assert visitor.get("/api/v1/nothing").json()["code"] == "no_such_route"

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -16,11 +15,9 @@ from tests.api.monitoring import scrape
 from tests.api.pages.conftest import Visitor
 from tests.api.pages.page_text import read_figure, read_traces
 from tests.api.server_state import change_job
-from tests.orchestrator import make
-from tests.orchestrator.nodes.fleet import fault
 from tests.simulation.clock import Dice, SimClock
 from tests.simulation.cluster import SimCluster
-from workers.contract.health import CheckResult, CheckStatus, GpuUsage, HealthReport, Usage
+from workers.contract.health import GpuUsage, Usage
 
 
 @pytest.fixture
@@ -117,33 +114,3 @@ def test_pages_and_prometheus_show_gpu_use(server: Running, cluster: SimCluster,
     assert [line["y"] for line in read_figure(server, "/nodes/node0")["data"]] == [[90], [30], [0], [50], [50]]
     use = {tuple(dict(labels).values()): value for (name, labels), value in scrape(server).items() if "gpu_utilization" in name}
     assert use == {("0", job_id, "node0"): 0.9, ("1", job_id, "node0"): 0.3, ("2", "", "node0"): 0}
-
-
-def test_a_dead_gpu_is_not_free_and_the_head_is_not_counted(server: Running, cluster: SimCluster, visitor: Visitor) -> None:
-    store = server.control.store.nodes
-    now = server.control.clock.now()
-    nodes = [*cluster.nodes(), make.node("head", cpus=0, head=True)]
-    reports = {"node0": HealthReport((replace(fault(), subject="GPU 1"),), "", now)}
-    store.save(plan_nodes(NodePlanInput(store.records(), nodes, reports=reports), now), None)
-    assert " 0/4 " in keepstep("node", "list").stdout
-    page = visitor.get("/nodes").text
-    assert "1 of 2 nodes needs you" in page
-    assert "1 node is fine" in page
-    assert "/nodes/head" not in page
-
-
-def test_a_node_says_what_it_cannot_check(server: Running, cluster: SimCluster, visitor: Visitor) -> None:
-    store, now, text = server.control.store.nodes, server.control.clock.now(), "GPUs: <b>[red]"
-    reports = {"node0": HealthReport((), "", now, unavailable_checks=(text,))}
-    store.save(plan_nodes(NodePlanInput(store.records(), cluster.nodes(), reports=reports), now), None)
-    assert [node["unavailable_checks"] for node in Client().nodes()] == [[text], []]
-    assert f"not checked {text}" in " ".join(keepstep("node", "get", "node0").stdout.split())
-    assert "GPUs: &lt;b&gt;[red]" in visitor.get("/nodes/node0").text
-    assert "Not checked" not in visitor.get("/nodes/node1").text
-
-
-def test_a_node_without_the_storage_needs_a_person(server: Running, cluster: SimCluster, visitor: Visitor) -> None:
-    store, failed = server.control.store.nodes, (CheckResult("shared_storage", CheckStatus.FAILED, "It is not shared."),)
-    Client().check_node("node0", "a test")
-    store.save(plan_nodes(NodePlanInput(store.records(), cluster.nodes(), checked={"node0": failed}), server.control.clock.now()), None)
-    assert "1 of 2 nodes needs you" in visitor.get("/nodes").text

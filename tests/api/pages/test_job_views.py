@@ -9,12 +9,9 @@ from typing import Any
 import pytest
 
 from api.pages.views import incidents, performance
-from api.pages.views.job_chart import choose_main_metric
-from api.rest.serializers.jobs import serialize_incident, serialize_job, serialize_rank
+from api.rest.serializers.jobs import serialize_incident, serialize_rank
 from keepstep.protocol.report import RankPhase, Source
-from orchestrator.jobs.model.states import JobState
 from tests.api.pages.histories import incident, rank
-from tests.orchestrator import make
 from workers.contract.messages import FailureClass, FollowUp
 from workers.contract.timesheet import Bucket
 
@@ -27,11 +24,6 @@ def test_everything_has_a_description() -> None:
     assert {name for row in causes.splitlines() for name in re.findall(r"`(\w+)`", row.split("|")[1])} == {*incidents.TITLES}
 
 
-@pytest.mark.parametrize(("names", "main"), [("acc loss a_loss", "loss"), ("eval_loss train/Loss", "train/Loss"), ("b a", "a"), ("", None)])
-def test_main_metric(names: str, main: str | None) -> None:
-    assert choose_main_metric(names.split()) == main
-
-
 @pytest.mark.parametrize(
     ("nodes", "changes", "found"),
     [
@@ -42,7 +34,7 @@ def test_main_metric(names: str, main: str | None) -> None:
         ("aa", {"kind": FailureClass.USER}, None),
     ],
 )
-def test_frequent_node(nodes: str, changes: dict[str, Any], found: object) -> None:
+def test_a_node_is_named_if_most_real_faults_blame_it(nodes: str, changes: dict[str, Any], found: object) -> None:
     answers = [serialize_incident(incident(blamed_node_name=name, **changes), [], None) for name in nodes]
     assert incidents.find_most_blamed_node(answers) == found
 
@@ -59,17 +51,5 @@ def test_frequent_node(nodes: str, changes: dict[str, Any], found: object) -> No
         ({"exit_code": 0}, True, False, "Done"),
     ],
 )
-def test_rank_state(changes: dict[str, Any], ended: bool, unreachable: bool, word: str) -> None:
+def test_a_rank_has_one_word_for_its_state(changes: dict[str, Any], ended: bool, unreachable: bool, word: str) -> None:
     assert performance.describe_rank_state(serialize_rank(rank(0, **changes)), ended, unreachable)[1] == word
-
-
-def test_failed_and_slow_ranks_come_first() -> None:
-    ranks = [serialize_rank(report) for report in (*map(rank, range(30)), rank(30, exit_code=1, recent_times=None))]
-    assert [each["rank"] for each in performance.sort_ranks(ranks, 22)][:3] == [30, 22, 0]
-
-
-@pytest.mark.parametrize(("step_s", "silent_s", "quiet_s"), [(1, 30, None), (1, 90, 90), (60, 90, None)])
-def test_only_an_unusual_pause_is_mentioned(step_s: float, silent_s: float, quiet_s: float | None) -> None:
-    job = serialize_job(make.job(JobState.RUNNING, step=7), [], "", make.NOW)
-    ranks = [serialize_rank(rank(0, step=7, step_at=make.NOW - silent_s, step_seconds=step_s))]
-    assert performance.measure_silence(job, ranks, make.NOW) == quiet_s

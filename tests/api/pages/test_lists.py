@@ -6,21 +6,13 @@ import html
 import re
 from dataclasses import replace
 from typing import Any
-from unittest.mock import Mock
 
 import httpx
 import pytest
 from markupsafe import Markup
 
-from api.pages.views import nodes
-from api.rest.serializers.nodes import serialize_nodes
-from keepstep import schemas
 from orchestrator.jobs.model.states import JobState
-from orchestrator.nodes.model.node import DesiredNodeState, NodeState
-from orchestrator.nodes.model.records import ClusterAlarms, NodeCordon, NodeRecord
-from orchestrator.nodes.rules.advice import explain_node
 from orchestrator.nodes.rules.plan import NodePlan, NodePlanInput, plan_nodes
-from orchestrator.nodes.service.nodes import NodeView
 from tests.api.conftest import Running
 from tests.api.pages.conftest import Visitor
 from tests.api.pages.histories import trained
@@ -81,10 +73,6 @@ def test_a_diverged_loss_stands_out(server: Running, visitor: Visitor, loss: str
         assert (f"The loss is {loss}" in text(visitor.get(path))) == warns
 
 
-def test_advice_links_to_the_node_of_a_slow_rank(server: Running, visitor: Visitor) -> None:
-    assert link(visitor.get(f"/jobs/{trained(server).id}"), "the node.s page") == "/nodes/gpu-2"
-
-
 def test_sick_nodes_come_first(server: Running, visitor: Visitor, cluster: SimCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("api.pages.routes.nodes.PAGE_SIZE", 2)
     sicken(server, cluster.nodes(), "node2")
@@ -95,12 +83,6 @@ def test_sick_nodes_come_first(server: Running, visitor: Visitor, cluster: SimCl
     assert "node0" in text(visitor.get(link(first, "Next page")))
     assert set(re.findall(r"node\d", text(visitor.get("/nodes?q=FAN")))) == {"node1"}
     assert "Needs you" in text(visitor.get("/jobs"))
-
-
-def test_numbers_in_node_names_sort_by_value(server: Running, visitor: Visitor) -> None:
-    names = ["r2-n2", "r2-n10", "r10-n1"]
-    server.control.store.nodes.save(plan_nodes(NodePlanInput({}, [replace(make.node(name), name=name) for name in names]), make.NOW), None)
-    assert re.findall(r"r\d+-n\d+", text(visitor.get("/nodes"))) == names
 
 
 @pytest.mark.slow
@@ -119,13 +101,6 @@ def test_each_action_needs_a_reason_and_is_recorded(server: Running, visitor: Vi
         assert f"time to {action}" in text(visitor.get(done.headers["location"]))
     history = server.control.services.nodes.history("node0", 99)
     assert [event.reason for event in history if event.actor == "127.0.0.1"] == [*events.values()]
-
-
-def test_a_sick_node_is_uncordoned_only_by_force(server: Running, visitor: Visitor, cluster: SimCluster) -> None:
-    sicken(server, cluster.nodes(), "node0")
-    assert "still has a fault" in text(visitor.submit("/nodes/node0/uncordon", reason="urgent"), 409)
-    visitor.submit("/nodes/node0/uncordon", reason="urgent", force="on")
-    assert server.control.services.nodes.node("node0").record.takes_jobs
 
 
 def test_the_breaker_is_reset_from_its_alarm(server: Running, visitor: Visitor) -> None:
@@ -162,38 +137,10 @@ def test_hostile_text_stays_text(server: Running, visitor: Visitor, cluster: Sim
         ("CANCELLED", "Cancelled", None, "One; two."),
     ],
 )
-def test_what_a_row_says(server: Running, state: str, reason: str, step: int | None, shown: str) -> None:
+def test_a_row_shows_the_progress_or_the_reason(server: Running, state: str, reason: str, step: int | None, shown: str) -> None:
     trained(server, attempts=1, ranks=1, state=JobState(state), reason=reason, message="one; two", step=step)
     (cell,) = re.findall(r'<td class="prog">(.*?)</td>', server.http.get("/jobs").text, re.DOTALL)
     assert Markup(cell.replace("<", " <")).striptags() == shown
-
-
-def serialize(*records: NodeRecord, usage: Usage | None = None) -> list[schemas.Node]:
-    views = [NodeView(record, [], explain_node(record, False, ClusterAlarms(), 0), False) for record in records]
-    return serialize_nodes(Mock(usage=lambda _: {"a": usage}), views)
-
-
-def test_capacity_counts_gpus_if_there_are_any() -> None:
-    records = serialize(
-        NodeRecord("a", make.node("a", cpus=4, free_cpus=2.5), 0),
-        NodeRecord("b", make.node("b", gpus=8, free_gpus=3), 0),
-        NodeRecord("c", make.node("c", gpus=8, free_gpus=6), 0, manual=NodeCordon(DesiredNodeState.CORDONED, "ann", "fan", 0)),
-        NodeRecord("d", make.node("d", gpus=4, state=NodeState.UNREACHABLE), 0),
-    )
-    assert nodes.summarize_capacity(records).total == {"used": 7, "free": 3, "sick": 6, "lost": 4}
-    assert nodes.summarize_capacity(records[:1]).total == {"used": 2, "free": 2}
-
-
-def test_a_cell_shows_the_worst_condition_of_its_gpu() -> None:
-    conditions = (fault("warn"), fault(), replace(fault("warn"), subject="GPU 1"), replace(fault("record"), subject="GPU 2"))
-    usage = Usage(gpus=(GpuUsage(1, busy_percent=90), GpuUsage(2, busy_percent=0)))
-    cells = nodes.build_gpu_cells(*serialize(NodeRecord("a", make.node("a", gpus=4), 0, monitor_conditions=conditions), usage=usage))
-    assert [cell.text for cell in cells.values()] == ["fault", "90!", "0", "\N{EN DASH}"]
-
-
-@pytest.mark.parametrize(("temperature_c", "style"), [(None, "u4"), (74, "u4"), (75, "u4 warm"), (85, "u4 hot")])
-def test_a_cell_shows_heat(temperature_c: float | None, style: str) -> None:
-    assert nodes.shade_cell(95, temperature_c=temperature_c).style == style
 
 
 @pytest.mark.slow

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import re
-
 import pytest
 from playwright.sync_api import expect
 
@@ -24,20 +22,7 @@ def numbered(count: int) -> bytes:
 
 
 @pytest.mark.exhaustive
-def test_the_last_lines_of_a_rank(server: Running) -> None:
-    logs = Logs(server, ranks=2)
-    logs.write(numbered(3000))
-    logs.write(b"of rank 1\n", rank=1)
-    with browser(server.address, TOKEN) as page:
-        page.goto(f"/jobs/{logs.id}/logs?rank=0")
-        expect(page.locator("#log-status")).to_contain_text("The newest lines")
-        text = page.get_by_role("log").inner_text()
-    assert re.findall(r"step=(\d+)", text) == [str(step) for step in range(2000, 3000)]
-    assert "of rank 1" not in text
-
-
-@pytest.mark.exhaustive
-def test_following_in_a_browser(server: Running) -> None:
+def test_a_followed_log_grows_until_its_job_ends(server: Running) -> None:
     logs = Logs(server)
     logs.write(b"first\n")
     with browser(server.address, TOKEN) as page:

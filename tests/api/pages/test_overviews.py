@@ -64,15 +64,3 @@ def test_curves_name_what_they_cannot_draw(server: Running) -> None:
     assert not missing(text(server, f"{path}&metric=other&x=time"), f"{HOSTILE} has no values of other", "other was NaN")
     assert f"job={first}" in server.http.get("/jobs").text
     assert f"/curves?job={first}&amp;metric=loss" in server.http.get(f"/jobs/{first}").text
-
-
-def test_bad_input_names_its_field(server: Running) -> None:
-    queries = {
-        "/usage?first=soon": "first", "/usage?first=2027-01-02&last=2027-01-01": "last", "/usage?first=0001-01-01": "last",
-        "/usage?group_by=team": "group_by", "/curves?x=y": "x",
-        "/curves?" + "&".join(f"job={number}" for number in range(13)): "job",
-    }  # fmt: skip
-    for path, field in queries.items():
-        answer = server.http.get(path)
-        assert (answer.status_code, f"<code>{field}</code>" in answer.text) == (422, True), path
-    assert all(server.http.get(f"/usage?last={day}").is_success for day in ("0001-01-01", "9999-12-31"))

@@ -60,7 +60,7 @@ def read_output(*words: str) -> str:
     return " ".join(keepstep(*words).stdout.split())
 
 
-def test_rest_and_prometheus(server: Running) -> None:
+def test_rest_and_prometheus_have_the_counted_figures(server: Running) -> None:
     for totals in (server.http.get(f"/api/v1/jobs/{JOB}/ledger").json(), server.http.get("/api/v1/usage").json()["total"]):
         assert [totals[name] for name in ("cost", "goodput", "cost_of_failures", "held_seconds")] == pytest.approx([100, 0.6, 7, 425])
     assert server.http.get(f"/api/v1/jobs/{JOB}/incidents").json()["items"][0]["cost"] == pytest.approx(7)
@@ -69,7 +69,7 @@ def test_rest_and_prometheus(server: Running) -> None:
 
 
 @pytest.mark.parametrize("command", [("usage", JOB), ("usage",)])
-def test_commands(command: tuple[str, ...]) -> None:
+def test_commands_have_the_counted_figures(command: tuple[str, ...]) -> None:
     text = read_output(*command)
     assert "goodput 60.0 % of the cost went into new steps lost to failures 7.0 % (7.00 USD) other overhead 13.0 %" in text
     assert "training new steps 5 min 60.00 60.0 %" in text
@@ -86,7 +86,7 @@ def test_commands(command: tuple[str, ...]) -> None:
         (USAGE, ["Goodput 60.0%", "Training new steps 60.0% 5 min", "Failures wasted $7.00", "7.0% 13.0% 60.0%"]),
     ],
 )
-def test_pages(visitor: Visitor, path: str, figures: list[str]) -> None:
+def test_pages_have_the_counted_figures(visitor: Visitor, path: str, figures: list[str]) -> None:
     text = read_page(visitor, path)
     assert [figure for figure in figures if figure not in text] == []
 

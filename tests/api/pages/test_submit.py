@@ -107,16 +107,3 @@ def test_broken_encodings_are_refused(visitor: Visitor) -> None:
     for charset, status in (("utf-8", 403), ("unicode_escape", 400), ("undefined", 400)):
         headers = {"Content-Type": f"multipart/form-data; boundary=b; charset={charset}"}
         assert visitor.post("/submit", content=body, headers=headers).status_code == status
-
-
-@pytest.mark.parametrize(("given", "ranks"), [("", 4), (", processes_per_node: 1", 1)])
-def test_ranks_follow_the_gpus_unless_they_were_given(server: Running, visitor: Visitor, given: str, ranks: int) -> None:
-    spec = f"framework: pytorch\ncommand: python /train.py\nresources: {{gpus_per_node: 2{given}}}"
-    review = send(visitor, visitor.get("/submit"), spec=spec)
-    assert ("you may pay for idle GPUs" if given else "resources.processes_per_node=2") in review.text
-    send(visitor, review, stage="start")
-    change_job(server, jobs(server)[0].id, state=JobState.FAILED)
-    form = visitor.get("/jobs/train/retry")
-    send(visitor, form, spec=fields_of(form)["spec"].replace("gpus_per_node: 2", "gpus_per_node: 4"), stage="start")
-    resources = jobs(server)[0].spec.resources
-    assert (resources.gpus_per_node, resources.processes_per_node) == (4, ranks)

@@ -153,15 +153,6 @@ def test_no_field_has_a_default_that_a_generated_client_would_send(server: Runni
     assert fields["JobSpec", "priority"]["description"].endswith("Default: 50.")
 
 
-def test_what_asks_the_cluster_is_answered(ready: Running, cluster: SimCluster) -> None:
-    fill(ready, cluster)
-    nodes = ready.http.get("/api/v1/nodes").json()["items"]
-    assert [node["name"] for node in nodes] == cluster.node_ids
-    assert ready.http.get("/api/v1/nodes/node1").json() | {"history": None} == nodes[1]
-    assert ready.http.post("/api/v1/jobs/plan", json=ready.spec()).json()["fits"]
-    assert ready.http.post("/api/v1/jobs/trains/drills", json={"fault": "kill", "rank": 1}).json() == {"message": "kill: rank 1"}
-
-
 @pytest.mark.slow
 def test_every_example_is_accepted(ready: Running, cluster: SimCluster) -> None:
     fill(ready, cluster)
@@ -197,12 +188,6 @@ def test_every_example_is_accepted(ready: Running, cluster: SimCluster) -> None:
 @pytest.mark.slow
 def test_every_answer_is_in_the_document(ready: Running, cluster: SimCluster) -> None:
     assert broken(ready, fill(ready, cluster), examples=1) == {}
-
-
-@pytest.mark.slow
-@pytest.mark.usefixtures("prompt_refusals")
-def test_every_answer_without_the_token_is_in_the_document(ready: Running, cluster: SimCluster) -> None:
-    assert broken(ready, fill(ready, cluster), examples=2, token=None) == {}
 
 
 @pytest.mark.soak

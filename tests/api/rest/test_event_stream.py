@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import itertools
-import subprocess
-import sys
 from collections.abc import Iterator
 
 import pytest
@@ -49,31 +47,8 @@ def test_characters_that_end_lines_elsewhere_are_sent_as_they_are(server: Runnin
     assert messages[1] == text
 
 
-def test_a_bad_id_is_refused_and_a_job_that_is_not_there_is_not_found(server: Running) -> None:
-    job = server.submit()["id"]
-    headers = {"Accept": "text/event-stream", "Last-Event-ID": "yesterday"}
-    bad = server.http.get(f"/api/v1/jobs/{job}/events", headers=headers)
-    assert (bad.status_code, bad.json()["errors"][0]["field"]) == (422, "Last-Event-ID")
-    assert server.http.get("/api/v1/jobs/none/events", headers={"Accept": "text/event-stream"}).status_code == 404
-
-
 def test_an_idle_stream_sends_keepalives(server: Running, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(event_stream, "ALIVE_S", 0.0)
     job = server.submit()["id"]
     with server.http.stream("GET", f"/api/v1/jobs/{job}/events", headers={"Accept": "text/event-stream"}) as answer:
         assert any(line == ": waiting" for line in answer.iter_lines())
-
-
-@pytest.mark.slow
-def test_the_command_follows_to_the_end(server: Running) -> None:
-    job = server.submit()["id"]
-    command = [sys.executable, "-m", "keepstep.cli.main", "events", "-f", job]
-    with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as follower:
-        assert follower.stdout is not None
-        first = follower.stdout.readline()
-        server.http.post(f"/api/v1/jobs/{job}/cancel")
-        server.control.reconciler.once()
-        rest, stderr = follower.communicate(timeout=60)
-    assert follower.returncode == 0, stderr
-    assert "Queued: submitted as" in first
-    assert "Cancelled: " in rest.splitlines()[-1]

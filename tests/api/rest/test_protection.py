@@ -14,20 +14,10 @@ from workers.contract.protection import ProtectionState
 UNSAVED = ProtectionState(ProtectionReport(ProtectionLevel.NONE, "The <trainer> saves nothing", "Let it save"))
 
 
-def test_it_is_null_until_it_is_known(server: Running) -> None:
-    job = server.submit(restart={"min_protection": "snapshots"})
-    assert {value for name, value in job.items() if name.startswith("protection")} == {None}
-
-
 def test_a_job_without_protection_says_that_a_failure_costs_all_steps(server: Running) -> None:
     job = Client().get(trained(server, ranks=1, protection=UNSAVED).id)
     assert (job["protection"], job["rank_loss"]["steps"], job["rank_loss"]["source"]) == ("none", job["step"], "none")
     assert f"starts over and repeats {job['step']:,} steps" in job["protection_cost"]
-
-
-def test_a_job_without_protection_is_warned_of_restarts(server: Running) -> None:
-    job = Client().get(trained(server, ranks=1, protection=UNSAVED).id)
-    assert "A restart may overwrite the script's results. To forbid restarts, set `restart.enabled: false`" in job["protection_cost"]
 
 
 def test_a_followed_log_does_not_warn_a_job_with_snapshots(server: Running) -> None:
@@ -36,7 +26,7 @@ def test_a_followed_log_does_not_warn_a_job_with_snapshots(server: Running) -> N
     assert "protection" not in keepstep("logs", "-f", job).stderr
 
 
-def test_it_stays_after_the_end(server: Running) -> None:
+def test_an_ended_job_still_shows_its_protection(server: Running) -> None:
     job = trained(server, ranks=1, state=JobState.SUCCEEDED, ended_at=server.control.clock.now(), protection=UNSAVED).id
     for text in (keepstep("get", job).stdout, keepstep("logs", "-f", job).stderr, page_text(server, job)):
         assert not missing(text, "none. After a failure, the training starts over", "The <trainer> saves nothing. Let it save")

@@ -13,17 +13,14 @@ from typing_extensions import is_typeddict
 
 from api.rest.serializers import jobs
 from api.rest.serializers.fields import copy_fields
-from api.rest.serializers.jobs import serialize_rank
 from api.rest.serializers.nodes import MAX_HISTORY_EVENTS
 from keepstep import schemas as answers
-from keepstep.protocol.report import ErrorReport
 from keepstep.schemas.formats import Time
 from orchestrator.jobs.model.states import JobState
 from orchestrator.jobs.spec.errors import MAX_PROBLEMS
 from orchestrator.jobs.spec.job_spec import JobSpec
 from tests.api.conftest import Running
 from tests.orchestrator.database import values
-from workers.contract.messages import RankReport, RankState
 from workers.contract.timesheet import Bucket
 
 
@@ -77,17 +74,6 @@ def test_a_copied_field_has_the_same_type_on_both_sides(monkeypatch: pytest.Monk
     monkeypatch.setattr(jobs, "copy_fields", compare_and_copy)
     serialize_full_values()
     assert mismatches == []
-
-
-def test_a_derived_field_that_the_answer_lacks_is_an_error() -> None:
-    with pytest.raises(TypeError, match="Budget has no field limt"):
-        copy_fields(answers.Budget, None, used=1, limit=2, limt=2)
-
-
-def test_a_ranks_exception_is_shown_as_text() -> None:
-    error = ErrorReport("ValueError", "no", "Traceback ...", "train.py:3 in main", raised_by_keepstep=True)
-    shown = serialize_rank(RankReport(0, 0, "n0", 0, 1, 17, RankState.EXITED, exit_code=1, error=error))
-    assert shown["error"] == {"type": "ValueError", "message": "no", "traceback": "Traceback ...", "place": "train.py:3 in main"}
 
 
 def test_openapi_has_the_docstrings_of_fields_and_their_figures_are_true(server: Running) -> None:

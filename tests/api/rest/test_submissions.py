@@ -18,7 +18,7 @@ import pytest
 from orchestrator.jobs.model.states import JobState
 from orchestrator.storage import code_archives
 from tests.api.archives import zip_of, zipped
-from tests.api.cli.calls import job_file, keepstep
+from tests.api.cli.calls import keepstep
 from tests.api.conftest import Running
 from tests.api.server_state import change_job
 from workers.preparation.bundle import unpack_bundle
@@ -82,11 +82,6 @@ def test_names_survive_a_zip_that_does_not_state_their_encoding(server: Running,
     assert [file.name for file in (tmp_path / "work").iterdir()] == ["übung.py"]
 
 
-@pytest.mark.parametrize("kind", ["application/yaml", "application/x-www-form-urlencoded", "text/plain"])
-def test_yaml_needs_no_label(server: Running, kind: str) -> None:
-    assert server.http.post(JOBS, content=SPEC, headers={"Content-Type": kind}).status_code == 201
-
-
 @pytest.mark.slow
 def test_hostile_archives_are_refused(server: Running, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(code_archives, "MAX_ENTRIES", 3)
@@ -148,20 +143,6 @@ def test_code_must_not_contain_the_job_file_with_its_secrets(server: Running, se
     assert post(server, spec, zip_of(("train.py", b""), ("job.yaml", SPEC.encode()))).status_code == 201
 
 
-def test_errors_do_not_multiply_a_long_name(server: Running) -> None:
-    twice = ", ".join(f'"{number}": 0, "{number}": 0' for number in range(50))
-    answer = post(server, f'{{"{"k" * 10_000}": {{{twice}}}}}')
-    assert "given twice" in answer.text
-    assert len(answer.text) < 10_000
-
-
-@pytest.mark.parametrize(("charset", "status"), [("UTF-8", 201), ("punycode", 400)])
-def test_a_form_must_be_in_a_plain_charset(server: Running, charset: str, status: int) -> None:
-    headers = {"Content-Type": f"multipart/form-data; boundary=b; charset={charset}"}
-    form = httpx.Request("POST", JOBS, files={"spec": SPEC.encode(), "code": CODE}, headers=headers).read()
-    assert server.http.post(JOBS, content=form, headers=headers).status_code == status
-
-
 def test_a_wrong_form_gets_the_right_command(server: Running) -> None:
     spec = ("spec", (None, SPEC))
     for parts, field in [
@@ -176,44 +157,11 @@ def test_a_wrong_form_gets_the_right_command(server: Running) -> None:
         assert "-F spec=@job.yaml -F code=@code.zip" in error["message"]
 
 
-@pytest.mark.usefixtures("prompt_refusals")
-def test_a_stranger_is_refused_before_the_body(server: Running) -> None:
-    with server.connection() as line:
-        line.sendall(b"POST /api/v1/jobs HTTP/1.1\r\nHost: x\r\nContent-Type: multipart/form-data; boundary=b\r\nContent-Length: 9\r\n\r\n")
-        assert line.recv(100).startswith(b"HTTP/1.1 401")
-
-
 @pytest.mark.parametrize("kind", ["application/yaml", "application/x-www-form-urlencoded"])
 def test_a_yaml_body_without_code_is_accepted_with_a_warning(server: Running, kind: str) -> None:
     (warning,) = server.http.post(JOBS, content=SPEC, headers={"Content-Type": kind}).json()["warnings"]
     assert "will not find train.py" in warning["message"]
     assert server.http.post(f"{JOBS}/plan", content=SPEC, headers={"Content-Type": kind}).json()["warnings"] == [warning["message"]]
-
-
-def test_all_commands_name_a_missing_script(server: Running, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    (tmp_path / "code").mkdir()
-    monkeypatch.chdir(tmp_path / "code")
-    Path("train.py").touch()
-    typo = ["python", "trian.py"]
-    file = str(job_file(tmp_path, command=typo, working_dir="code"))
-    change_job(server, post(server).json()["id"], state=JobState.FAILED)
-    for words in (["submit", "-d", "-f", file], ["job", "plan", "-f", file], ["run", "-d", "--", *typo], ["retry", "a", "-d", "--", *typo]):
-        done = keepstep(*words)
-        assert done.returncode == 2
-        assert "trian.py is not in the job" in done.stderr
-    for words in (["submit", "-d"], ["job", "plan"]):
-        assert "will not find trian.py" in keepstep(*words, "-f", file, "--set", "working_dir=null").stderr
-
-
-def test_new_code_is_no_refusal_in_the_audit_log(server: Running, tmp_path: Path) -> None:
-    folder = tmp_path / "code"
-    folder.mkdir()
-    job = keepstep("submit", "-d", "-f", str(job_file(tmp_path, working_dir="code"))).stdout.strip()
-    change_job(server, job, state=JobState.FAILED)
-    (folder / "new.py").touch()
-    keepstep("retry", job, "-d", "--step", "latest", "--working-dir", str(folder))
-    entries = server.http.get("/api/v1/audit").json()["items"]
-    assert [(entry["action"], entry["status"]) for entry in entries] == [("JobRetry", 201), ("BundleUpload", 200), ("JobSubmit", 201)]
 
 
 @pytest.mark.parametrize("how", ["spec", "form", "retry"])

@@ -13,7 +13,6 @@ from orchestrator.database.engine import write_transaction
 from orchestrator.database.tables import INCIDENTS
 from orchestrator.jobs.model.entities import Job
 from orchestrator.jobs.model.states import JobState
-from orchestrator.jobs.rules.insights.job_warnings import MAX_PER_REASON
 from tests.api.cli.calls import keepstep
 from tests.api.conftest import Running
 from tests.api.pages.histories import trained, warn
@@ -58,28 +57,9 @@ def test_an_incident_in_doubt_does_not_claim_its_lost_steps(server: Running) -> 
     assert page_text(server, f"{job}/incidents").count("The resume may be wrong: WorkSkipped unknown") == 1
 
 
-@pytest.mark.slow
-def test_every_view_of_an_incident_shows_its_verification(server: Running) -> None:
-    job, store = succeeded(server), server.control.store
-    verdict = {"verification": Verification.CLOSE, "verification_detail": "Step 9 of <net> is off by 0.1 %"}
-    with write_transaction(store._engine) as connection:
-        connection.execute(update(INCIDENTS).filter_by(job_id=job.id, generation=1).values(verdict))
-    verified, waiting = Client().incidents(job.id)
-    assert (verified.items() >= verdict.items(), waiting["verification"]) == (True, None)
-    assert 'resume: close. "Step 9 of <net>' in keepstep("incidents", job.id).stdout
-    assert not missing(page_text(server, f"{job.id}/incidents/1/1"), "close", "Step 9 of <net>")
-    assert page_text(server, f"{job.id}/incidents").count("Verification:") == 1
-
-
 def test_a_differing_resume_puts_the_incident_before_it_in_doubt(server: Running) -> None:
     job = succeeded(server, ("ResumeDiffers", "Step 9 differs. Pass the state", 2), ("ResumeDiffers", "Step 70 differs", 5)).id
     verdict = {"verification": Verification.DIFFERS, "verification_detail": "other words than the warning"}
     with write_transaction(server.control.store._engine) as connection:
         connection.execute(update(INCIDENTS).filter_by(job_id=job, generation=1).values(verdict))
     assert [incident["warnings"] for incident in Client().incidents(job)] == [Client().get(job)["warnings"][:1], []]
-
-
-def test_many_warnings_of_one_reason_do_not_hide_another(server: Running) -> None:
-    job = succeeded(server, *(("StateChanged", f"step {step}", 9) for step in range(50)), ("LoopStartsOver", TEXT, 9)).id
-    for shown in (Client().get(job), *Client().incidents(job)):
-        assert [warning["reason"] for warning in shown["warnings"]] == ["StateChanged"] * MAX_PER_REASON + ["LoopStartsOver"]

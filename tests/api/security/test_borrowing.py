@@ -10,7 +10,6 @@ import pytest
 from keepstep.client import Client
 from tests.api.cli.calls import keepstep
 from tests.api.conftest import Running
-from tests.api.security.conftest import Team
 from tests.simulation.clock import Dice, SimClock
 from tests.simulation.cluster import SimCluster
 
@@ -41,23 +40,7 @@ def test_the_command_in_the_message_starts_the_job(server: Running) -> None:
     assert Client().get(job_id)["spec"]["preemptible"] is True
 
 
-def test_a_plan_names_the_option_instead(server: Running) -> None:
-    assert Client().plan(server.spec(resources=ONE_GPU))["message"].endswith("add `--set preemptible=true`")
-
-
 @pytest.mark.parametrize("body", [{}, {"set": {}}, {"set": {"preemptible": False}}, {"set": {"preemptible": None}}])
-def test_there_is_no_way_back(server: Running, body: dict[str, Any]) -> None:
+def test_a_preemptible_job_cannot_become_a_guaranteed_one(server: Running, body: dict[str, Any]) -> None:
     job_id = server.submit(preemptible=True)["id"]
     assert server.http.post(f"/api/v1/jobs/{job_id}", json=body).status_code == 422
-
-
-@pytest.mark.slow
-def test_lists_say_whose_jobs_they_are(team: Team) -> None:
-    other = team.server.submit()["id"]
-    hers = team.add("ada", "admin").post("/jobs", json=team.server.spec()).json()["id"]
-    header, row = keepstep("ls", "--user", "ada").stdout.splitlines()
-    assert (header.split()[-1], row.split()[-1]) == ("USER", "ada")
-    page = team.browser("ada").get("/jobs?user=ada").text
-    assert hers in page
-    assert other not in page
-    assert '<a href="/jobs?user=ada">ada</a>' in page

@@ -131,7 +131,7 @@ def test_a_log_is_a_file_in_the_folder_of_its_job(server: Running, tmp_path: Pat
         assert (answer.status_code, answer.text) == (200, "") or "is not a plain folder" in answer.json()["detail"]
 
 
-def test_a_log_that_becomes_a_link_after_it_was_listed(tmp_path: Path) -> None:
+def test_a_log_that_becomes_a_link_after_it_was_listed_is_not_read(tmp_path: Path) -> None:
     log = tmp_path / "logs" / "a1" / "g0" / "rank-0.log"
     log.parent.mkdir(parents=True)
     log.write_text("1234567")

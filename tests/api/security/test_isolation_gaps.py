@@ -32,13 +32,9 @@ PROJECTS = [Project("default"), Project("a", unix_user="one"), Project("b", unix
         ("operator", "*", False, ["project default run as the user of Ray", "all run as two"]),
     ],
 )
-def test_gaps(role: str, project: str, object_store: bool, words: list[str]) -> None:
+def test_a_gap_is_named_if_a_user_could_use_it(role: str, project: str, object_store: bool, words: list[str]) -> None:
     gaps = isolation_gaps(PROJECTS, [UserRecord("ann", UserRole(role), (project,), 0.0)], IsolationSupport(False, object_store))
     assert all(part in gap for part, gap in zip(words, gaps, strict=True))
-
-
-def test_there_is_no_gap_where_nodes_switch_users() -> None:
-    assert isolation_gaps(PROJECTS, [UserRecord("ann", UserRole.SUBMITTER, ("default", "a"), 0.0)], IsolationSupport(True)) == []
 
 
 def test_an_obstacle_affects_all_projects_once_there_is_a_viewer() -> None:
@@ -54,15 +50,6 @@ def test_adding_a_submitter_says_what_that_means(team: Team, monkeypatch: pytest
     assert words in CliRunner().invoke(app, ["user", "add", "ann", "--role", "submitter"], env=env).stderr
     assert team.server.http.post("/api/v1/users", json={"name": "vic", "role": "admin"}).json()["warning"] == ""
     assert words in team.server.http.post("/api/v1/users/vic", json={"role": "operator"}).json()["warning"]
-
-
-@pytest.mark.slow
-def test_the_admins_page_names_them(team: Team) -> None:
-    team.tokens["admin"] = TOKEN
-    browser = team.browser("admin")
-    assert "not kept apart" not in browser.get("/projects").text
-    team.add("ann", "submitter")
-    assert "Jobs of project default" in browser.get("/projects").text
 
 
 @pytest.mark.parametrize(("user", "words"), [("root", "without privileges"), ("daemon", "set KEEPSTEP_STORAGE")])

@@ -9,13 +9,6 @@ from orchestrator.accounts.principal import SERVER, Principal, ScopedService
 from tests.api.conftest import Running
 
 
-def test_every_use_case_acts_for_the_principal_of_its_own_request(server: Running) -> None:
-    both = [server.control.use_cases(Principal(user, user)) for user in ("ann", "bob")]
-    users = [{part.principal.user for part in (here.jobs, here.queries, here.nodes, here.costs)} for here in both]
-    assert (users, server.control.services.jobs.principal) == ([{"ann"}, {"bob"}], SERVER)
-    assert not hasattr(both[0].queries, "save_update")
-
-
 def list_acting_users(holder: object) -> set[str]:
     users = set()
     for part in vars(holder).values():

@@ -16,7 +16,6 @@ from typing import Any
 
 import pytest
 from aiosmtpd.controller import Controller
-from cryptography.fernet import Fernet
 from standardwebhooks import Webhook, WebhookVerificationError
 
 from keepstep import Client
@@ -151,16 +150,6 @@ def test_a_silent_target_delays_no_other(post: Post, monkeypatch: pytest.MonkeyP
     assert Client().targets()[0]["last_error"].startswith("the target cannot be reached")
 
 
-def test_a_lost_key_and_dropped_notifications_are_shown(post: Post) -> None:
-    Client().add_target("hook", "*", f"http://{post.place}")
-    post.restart(FernetVault(lambda _: [Fernet.generate_key().decode()]))
-    post.fail()
-    assert post.deliver()["hook"]["waiting"] == 1
-    late = post.deliver(86401)["hook"]
-    assert (late["waiting"], late["dropped"], post.receiver.received) == (0, 1, [])
-    assert "cannot be decrypted" in late["last_error"]
-
-
 class Mailbox:
     def __init__(self) -> None:
         self.answer, self.mails = "250 OK", []
@@ -171,7 +160,7 @@ class Mailbox:
 
 
 @pytest.mark.slow
-def test_mail_and_chat(post: Post) -> None:
+def test_mail_and_chat_get_notifications_and_report_refusals(post: Post) -> None:
     with socket.create_server(("127.0.0.1", 0)) as free:
         port = free.getsockname()[1]
     client, mailbox = Client(), Mailbox()

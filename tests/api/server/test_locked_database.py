@@ -39,13 +39,13 @@ def held(server: Running) -> Iterator[Callable[[], None]]:
 
 
 @pytest.fixture
-def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
+def short_lock_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
     """Before ``server``: half a second is as long as any writer waits."""
     monkeypatch.setattr(engine, "WAIT_S", 0.5)
 
 
 @pytest.fixture
-def looked_after(server: Running) -> Iterator[Running]:
+def reconciling_server(server: Running) -> Iterator[Running]:
     server.control.reconciler.start()
     yield server
     server.control.reconciler.stop()
@@ -64,31 +64,31 @@ def until_seen(server: Running, name: str) -> None:
 
 
 @pytest.mark.exhaustive
-def test_submits_wait_for_a_lock_of_eight_seconds(looked_after: Running) -> None:
-    with held(looked_after) as release, ThreadPoolExecutor(20) as pool:
-        waiting = [pool.submit(submit, looked_after, f"job-{number}") for number in range(20)]
+def test_submits_wait_for_a_lock_of_eight_seconds(reconciling_server: Running) -> None:
+    with held(reconciling_server) as release, ThreadPoolExecutor(20) as pool:
+        waiting = [pool.submit(submit, reconciling_server, f"job-{number}") for number in range(20)]
         threading.Timer(8.0, release).start()
         answers = [each.result() for each in waiting]
     assert [answer.status_code for answer in answers] == [201] * 20
-    assert len(looked_after.http.get("/api/v1/jobs").json()["items"]) == 20
-    until_seen(looked_after, "job-19")
-    assert looked_after.control.reconciler.errors == 0
+    assert len(reconciling_server.http.get("/api/v1/jobs").json()["items"]) == 20
+    until_seen(reconciling_server, "job-19")
+    assert reconciling_server.control.reconciler.errors == 0
 
 
 @pytest.mark.slow
-@pytest.mark.usefixtures("impatient")
-def test_a_lasting_lock_gives_503_and_the_loop_continues_after_it(looked_after: Running) -> None:
-    assert submit(looked_after, "before").status_code == 201
-    until_seen(looked_after, "before")
-    with held(looked_after) as release:
-        refused = [submit(looked_after, f"job-{number}") for number in range(2)]
+@pytest.mark.usefixtures("short_lock_timeout")
+def test_a_lasting_lock_gives_503_and_the_loop_continues_after_it(reconciling_server: Running) -> None:
+    assert submit(reconciling_server, "before").status_code == 201
+    until_seen(reconciling_server, "before")
+    with held(reconciling_server) as release:
+        refused = [submit(reconciling_server, f"job-{number}") for number in range(2)]
         assert [(answer.status_code, answer.json()["code"]) for answer in refused] == [(503, "unavailable")] * 2
         assert all(int(answer.headers["Retry-After"]) > 0 for answer in refused)
-        assert looked_after.http.get("/api/v1/jobs/before").status_code == 200  # reading goes on
-        cancelled = looked_after.http.post("/api/v1/jobs/before/cancel")
+        assert reconciling_server.http.get("/api/v1/jobs/before").status_code == 200  # reading goes on
+        cancelled = reconciling_server.http.post("/api/v1/jobs/before/cancel")
         assert (cancelled.status_code, cancelled.json()["code"]) == (503, "unavailable")
         release()
-    assert [answer.status_code for answer in (submit(looked_after, "job-0"), submit(looked_after, "job-1"))] == [201] * 2
-    assert [job["name"] for job in looked_after.http.get("/api/v1/jobs").json()["items"]] == ["job-1", "job-0", "before"]
-    until_seen(looked_after, "job-1")
-    assert looked_after.control.reconciler.errors == 0
+    assert [answer.status_code for answer in (submit(reconciling_server, "job-0"), submit(reconciling_server, "job-1"))] == [201] * 2
+    assert [job["name"] for job in reconciling_server.http.get("/api/v1/jobs").json()["items"]] == ["job-1", "job-0", "before"]
+    until_seen(reconciling_server, "job-1")
+    assert reconciling_server.control.reconciler.errors == 0

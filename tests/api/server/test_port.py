@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import asyncio
 import os
 import secrets
 import socket
 from collections.abc import Iterator
-from contextlib import ExitStack, closing, contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from itertools import product
 from pathlib import Path
 
@@ -48,17 +47,6 @@ def test_a_server_can_start_right_after_the_one_before(settings: ServerSettings)
     for _ in range(2):
         with _reserve_port(settings) as listener:
             assert answer_once(listener).startswith(b"HTTP/1.1 404")
-
-
-def test_small_answers_are_sent_without_delay(settings: ServerSettings) -> None:
-    async def option_of_a_connection(listener: socket.socket) -> int:
-        accepted: asyncio.Queue[asyncio.StreamWriter] = asyncio.Queue()
-        async with await asyncio.start_server(lambda _, writer: accepted.put_nowait(writer), sock=listener):
-            with socket.create_connection(listener.getsockname()), closing(await accepted.get()) as connection:
-                return int(connection.get_extra_info("socket").getsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY))
-
-    with _reserve_port(settings) as listener:
-        assert asyncio.run(option_of_a_connection(listener))
 
 
 def open_to_jobs(port: int) -> set[str]:

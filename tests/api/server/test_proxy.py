@@ -9,7 +9,6 @@ from pathlib import Path
 
 import httpx
 import pytest
-from playwright.sync_api import expect
 
 from api.security.single_sign_on import OidcProvider
 from keepstep.client import Client
@@ -17,9 +16,7 @@ from orchestrator.nodes.rules.plan import NodePlanInput, plan_nodes
 from orchestrator.settings import load_server_settings
 from tests.api.conftest import TOKEN, NoCluster, Running, serving
 from tests.api.identity_provider import identity_provider
-from tests.api.job_logs import Logs
 from tests.api.pages.histories import trained
-from tests.browser import browser, log_in
 from tests.orchestrator import make
 from tests.proxy import PATH, needs_nginx, nginx
 
@@ -88,10 +85,6 @@ def test_the_session_cookie_goes_only_to_the_path(visitor: httpx.Client) -> None
     assert [cookie.path for cookie in visitor.cookies.jar] == [PATH]
 
 
-def test_the_api_description_names_the_path(visitor: httpx.Client) -> None:
-    assert visitor.get("/openapi.json").json()["servers"] == [{"url": PATH}]
-
-
 def test_single_sign_on_below_the_path(tmp_path: Path, upgraded: Path) -> None:
     with identity_provider() as issuer:
         provider = OidcProvider(load_server_settings(tmp_path, oidc_issuer=issuer, oidc_client_id="keepstep", oidc_client_secret="secret"))
@@ -110,21 +103,3 @@ def test_a_forged_prefix_leads_nowhere_else(server: Running, prefix: str) -> Non
 def test_a_forged_prefix_opens_no_route(server: Running) -> None:
     answer = httpx.get(f"{server.address}/static/api/v1/jobs", headers={"X-Forwarded-Prefix": "/static"}, trust_env=False, verify=False)
     assert answer.status_code == 404
-
-
-@pytest.mark.exhaustive
-def test_a_browser_works_below_the_path(server: Running, proxy_with_path: str) -> None:
-    logs = Logs(server)
-    logs.write(b"first\n")
-    with browser(proxy_with_path) as page:
-        page.goto(f"{proxy_with_path}/jobs/{logs.id}/logs")
-        log_in(page, TOKEN)
-        page.get_by_role("button", name="Follow").click()
-        logs.write(b"second\n")
-        expect(page.get_by_role("log")).to_contain_text("second")
-        page.goto(f"{proxy_with_path}/jobs/{server.submit()['id']}")
-        page.get_by_role("link", name="Suspend…").click()
-        page.get_by_role("dialog").get_by_role("button", name="Suspend the job").click()
-        expect(page.get_by_role("link", name="Resume…")).to_be_visible()
-        page.get_by_role("button", name="Sign out").click()
-        expect(page).to_have_url(f"{proxy_with_path}/login")

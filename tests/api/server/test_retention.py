@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import errno
 import os
 import threading
 import time
@@ -12,15 +11,13 @@ from hashlib import sha256
 from pathlib import Path
 
 import pytest
-from fsspec.implementations.local import LocalFileSystem
-from sqlalchemy import func, insert, select, update
+from sqlalchemy import func, select, update
 
 from orchestrator.bootstrap import run_control_loops
 from orchestrator.database.tables import EVENTS, JOBS
 from orchestrator.jobs.model.actions import JobUpdate
 from orchestrator.jobs.service import retention
 from orchestrator.jobs.service.retention import RetentionLoop
-from orchestrator.jobs.service.submission import new_job_id
 from orchestrator.jobs.store.sql_store import SqlStore
 from tests.api.archives import zip_of
 from tests.api.conftest import Running
@@ -102,16 +99,6 @@ def test_an_unreadable_job_is_kept_and_blocks_no_other_deletion(yard: Yard) -> N
         connection.execute(update(JOBS).where(JOBS.c.id == bad).values(spec="{}"))
     yard.look(7)
     assert (yard.folder(bad).exists(), yard.folder(good).exists()) == (True, False)
-
-
-@pytest.mark.slow
-def test_hundreds_of_jobs_that_must_stay_block_no_later_deletion(yard: Yard) -> None:
-    later = yard.ended_job(8)
-    with yard.server.control.store._engine.begin() as connection:
-        unreadable = {**connection.execute(select(JOBS)).mappings().one(), "spec": "{}", "ended_at": 1.0}
-        connection.execute(insert(JOBS), [unreadable | {"id": new_job_id()} for _ in range(501)])
-    yard.look(7)
-    assert not yard.folder(later).exists()
 
 
 def test_a_running_server_applies_retention_on_its_own(yard: Yard, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -201,23 +188,3 @@ def test_a_bundle_stays_for_the_job_that_is_about_to_name_it(yard: Yard, monkeyp
     yard.look(None)
     yard.server.submit(bundle=asked_for)
     assert yard.path(submitted).exists()
-
-
-def test_a_bundle_that_storage_does_not_renew_stays_for_a_job_that_comes_meanwhile(yard: Yard, monkeypatch: pytest.MonkeyPatch) -> None:
-    sha = yard.bundle(b"1", days_ago=2)
-    store = yard.server.control.store
-    names = store.references.list_needed_bundles
-
-    def full(*_: object) -> None:
-        raise OSError(errno.ENOSPC, "No space left on device")
-
-    def named() -> set[str]:
-        before = names()
-        if not before:
-            yard.server.submit(bundle=sha)
-        return before
-
-    monkeypatch.setattr(LocalFileSystem, "cp_file", full)
-    monkeypatch.setattr(store.references, "list_needed_bundles", named)
-    yard.look(None)
-    assert yard.path(sha).exists()

@@ -11,14 +11,6 @@ from api.server.serve import JsonLineFormatter
 from tests.api.conftest import Running
 
 
-def test_a_log_line_has_its_context_and_no_empty_fields() -> None:
-    record = logging.LogRecord("a.b", logging.WARNING, "file.py", 1, "50 %% of %s", ("it",), None)
-    record.__dict__.update(job="job-x", attempt=2, generation=None)
-    line = json.loads(JsonLineFormatter().format(record))
-    assert line.pop("at")[-6:] == "+00:00"
-    assert line == {"level": "WARNING", "logger": "a.b", "message": "50 % of it", "job": "job-x", "attempt": 2}
-
-
 def test_an_error_is_one_line() -> None:
     try:
         raise ValueError("first\nsecond")

@@ -50,7 +50,7 @@ def test_a_dollar_sign_in_a_value_stays_literal() -> None:
         *((text, text) for text in ("t $B", "t '$A' $A", "t $A | cat", 't "$A')),
     ],
 )
-def test_values_in_the_command(command: Any, expected: Any) -> None:
+def test_values_fill_the_command_where_no_shell_expands_them(command: Any, expected: Any) -> None:
     (spec,) = expand_sweep({"command": command, "sweep": {"parameters": {"A": [0.1], "B": ["x; y"]}}})
     assert spec["command"] == expected
 
@@ -77,7 +77,7 @@ def test_values_in_the_command(command: Any, expected: Any) -> None:
         (X | {"metric": {"name": "loss", "goal": "min"}}, "sweep.metric.goal", "minimize or maximize"),
     ],
 )
-def test_refusals(sweep: Any, field: str, words: str) -> None:
+def test_a_bad_section_names_its_field(sweep: Any, field: str, words: str) -> None:
     with pytest.raises(BadInput) as raised:
         expand_sweep({"sweep": sweep})
     (problem,) = raised.value.problem["errors"]

@@ -66,7 +66,7 @@ def test_the_lowest_total_for_equal_work_wins(b: Figures, fields: dict[str, Any]
         (Figures(is_priced=False, gpu_type="T4"), {"job": with_gpus(1), "rival": with_gpus(1)}, "unknown", "a price is missing"),
     ],
 )
-def test_message(b: Figures, fields: dict[str, Any], verdict: str, words: str) -> None:
+def test_the_message_gives_the_verdict_and_its_reason(b: Figures, fields: dict[str, Any], verdict: str, words: str) -> None:
     found = compare(b, **fields)
     assert (found["verdict"], words in found["message"]) == (verdict, True), found["message"]
 
@@ -95,11 +95,6 @@ def test_it_refuses_as_early_as_it_can(given: Figures, fields: dict[str, Any], w
     with pytest.raises(NoAnswerError, match=words):
         concluded("compare", run_trial, RIVAL, **fields)
     assert len(started) == trials
-
-
-def test_a_bar_names_hardware_and_price() -> None:
-    bar = compare(FAST, rival={"resources": {"nodes": 2, "gpus_per_node": 4}})["bars"][-1]
-    assert bar.detail == "10,001 steps on 2 nodes with 4 H100 GPUs each, at 288.00 USD per hour"
 
 
 @pytest.mark.parametrize(

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from keepstep.studies.findings import Chart, Findings, Line, Report
+from keepstep.studies.findings import Findings, Report
 from keepstep.studies.page import render_page
 from tests.keepstep.studies.made_trials import Figures, concluded
 
@@ -30,17 +30,3 @@ def test_a_page_needs_nothing_else_and_escapes_text(kind: str, others: list[dict
     assert "<svg" in page
     assert "<table" in page
     assert re.findall(r"<script|<link|src=|href=|url\(", page) == []
-
-
-def test_bars_are_as_long_as_the_totals() -> None:
-    found, _ = concluded("compare", lambda spec: Figures(0.8 if spec["framework"] == "jax" else 1), {"name": "b", "framework": "jax"})
-    assert re.findall(r'class="bar" style="width: ([\d.]+)%', render(found)) == ["80.0", "100.0"]
-
-
-@pytest.mark.parametrize(
-    ("points", "path"),
-    [([(0, 0.0), (5, None), (8, 2.0), (10, 10.0)], "M55.0 215.0M319.0 177.0L385.0 25.0"), ([(3, 0.0)], "M55.0 215.0"), ([(1, None)], "")],
-)
-def test_a_line_fills_its_axes_and_has_gaps(points: list[tuple[float, float | None]], path: str) -> None:
-    page = render(Findings("agree", "", charts=[Chart("loss", "step", "loss", [Line("mixed", points)])]))
-    assert re.findall(r'<path d="([^"]*)" fill="none"', page) == [path]

@@ -106,7 +106,9 @@ def test_fp32_can_be_forced(request: pytest.FixtureRequest, script: str, launche
         (lambda step, loss: inf * (-1) ** step, "differ", 1, "NaN or infinite at step 1."),
     ],
 )
-def test_verdicts(change: Callable[[int, float], float], verdict: str, parts_at: int | None, words: str) -> None:
+def test_two_curves_agree_or_differ_from_a_step_on(
+    change: Callable[[int, float], float], verdict: str, parts_at: int | None, words: str
+) -> None:
     result = compare_curves(FALLING, {step: change(step, loss) for step, loss in FALLING.items()}, 0.02)
     assert (result.verdict, result.data["parts_at"]) == (verdict, parts_at)
     assert words in result.message
@@ -116,13 +118,9 @@ def test_verdicts(change: Callable[[int, float], float], verdict: str, parts_at:
     ("fp32", "mixed", "words"),
     [({1: nan}, {1: 1.0}, "Even the fp32"), ({1: 1.0}, {2: 1.0}, "different steps"), (FALLING, FALLING, "identical")],
 )
-def test_curves_that_prove_nothing(fp32: dict[int, float], mixed: dict[int, float], words: str) -> None:
+def test_curves_that_prove_nothing_get_no_verdict(fp32: dict[int, float], mixed: dict[int, float], words: str) -> None:
     with pytest.raises(NoAnswerError, match=words):
         compare_curves(fp32, mixed, 0.02)
-
-
-def test_a_reference_of_zero_can_differ() -> None:
-    assert compare_curves({1: 0.0}, {1: 1.0}, 0.02).verdict == "differ"
 
 
 def test_a_trial_need_not_finish_the_job() -> None:

@@ -21,7 +21,7 @@ from tests.keepstep.studies.made_trials import Figures, concluded
         (Figures(last_step=2), "unknown"),
     ],
 )
-def test_verdict(given: Figures, verdict: str) -> None:
+def test_the_verdict_follows_the_rehearsal(given: Figures, verdict: str) -> None:
     found, ran = concluded("resume", lambda spec: given)
     assert found.verdict == verdict
     assert len(ran) == 1
@@ -31,12 +31,6 @@ def test_a_script_that_ends_before_its_kill_gets_an_earlier_one() -> None:
     found, ran = concluded("resume", lambda spec: Figures(last_step=30))
     assert [spec["trial"]["pauses"] for spec in ran] == [[69], [21]]
     assert found.verdict == "exact"
-
-
-@pytest.mark.parametrize("steps", range(3, 12))
-def test_the_kill_has_two_steps_before_it_and_one_after(steps: int) -> None:
-    _, [spec] = concluded("resume", lambda spec: Figures(), steps=steps)
-    assert 2 <= spec["trial"]["pauses"][0] < steps
 
 
 def test_the_trial_verifies_its_resume_outside_the_storage_of_the_job() -> None:

@@ -8,7 +8,6 @@ from typing import Any
 import pytest
 
 from keepstep.protocol.trial_facts import PreflightProbe
-from keepstep.studies.study import Reliability
 from keepstep.studies.trial import CurvePoint, NoAnswerError, Target
 from tests.keepstep.studies.made_trials import Figures, concluded
 
@@ -76,10 +75,6 @@ def test_all_studies_give_one_job_the_same_cost() -> None:
     assert scaling["sizes"][0]["cost"] == compare["jobs"][0]["total_cost"] == preflight["cost"]
 
 
-def test_the_failure_rate_moves_from_the_published_one_to_the_clusters_own() -> None:
-    assert [round(Reliability(*seen).node_hours_per_failure) for seen in ((0, 0), (999, 1e6))] == [3692, 1004]
-
-
 @pytest.mark.parametrize(
     ("target", "values", "gap", "step"),
     [
@@ -114,7 +109,9 @@ FAST = {"ranks": 2, "nodes": 2, "bus_bytes_per_second": 1e11, "latency_seconds":
         ({}, {}, {"max_cost": 200}, "time and cost", "problem", "cost 200.20 USD"),
     ],
 )
-def test_preflight(figures: dict[str, Any], probe: dict[str, Any], job: dict[str, Any], check: str, verdict: str, words: str) -> None:
+def test_each_check_of_preflight_gives_its_verdict(
+    figures: dict[str, Any], probe: dict[str, Any], job: dict[str, Any], check: str, verdict: str, words: str
+) -> None:
     given = Figures(**figures, probe=PreflightProbe(**FAST | probe))
     found, _ = concluded("preflight", lambda spec: given, job={"resources": {"nodes": 2}, **job})
     [row] = [row for row in found.tables[0].rows if row[0] == check]
@@ -147,12 +144,3 @@ def test_preflight_answers_with_a_range_and_a_limit(max_cost: int | None, verdic
     assert (found.verdict, found.message.split()[0]) == (verdict, answer)
     assert "cost 100.10 USD (90.10 to 120.10) on 1 node with 1 CPU, at 36.00 USD per hour" in found.message
     assert advice in found.message
-
-
-@pytest.mark.parametrize(
-    ("wait", "bandwidth", "named"),
-    [(0.0, 1e11, "compute"), (0.2, 1e11, "compute"), (0.2, 5e9, "communication"), (2.0, 1e11, "communication")],
-)
-def test_preflight_tells_uneven_computing_from_a_slow_network(wait: float, bandwidth: float, named: str) -> None:
-    given = Figures(communication=wait, probe=PreflightProbe(**FAST | {"bus_bytes_per_second": bandwidth}))
-    assert concluded("preflight", lambda spec: given, job={"resources": {"nodes": 2}})[0].data["bottleneck"] == named

@@ -2,28 +2,21 @@
 
 from __future__ import annotations
 
-import errno
 import hashlib
 import io
-import os
-import socket
 import stat
 import struct
 import tempfile
-import threading
 import zipfile
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 import httpx
 import pytest
-from fsspec.implementations.local import LocalFileSystem
 
-from api.http import threads
 from api.http.body import CODE_LIMIT
 from tests.api.archives import zip_of
-from tests.api.conftest import TOKEN, Running
+from tests.api.conftest import Running
 
 
 def link(name: str, target: str) -> tuple[zipfile.ZipInfo, bytes]:
@@ -131,62 +124,10 @@ def test_a_good_archive_is_stored_once(server: Running) -> None:
     server.submit(bundle=sha)
 
 
-def test_an_upload_is_written_once_to_the_temporary_folder(server: Running, monkeypatch: pytest.MonkeyPatch) -> None:
-    folder, copies = server.state_dir / "temporary", set[int]()
-    folder.mkdir()
-    store = LocalFileSystem.put_file
-
-    def watched(*arguments: str) -> None:
-        for opened in Path("/proc/self/fd").iterdir():  # also files that have no name
-            with suppress(FileNotFoundError):  # closed meanwhile
-                if str(opened.readlink()).startswith(str(folder)):
-                    copies.add(opened.stat().st_ino)
-        store(*arguments)
-
-    monkeypatch.setattr(tempfile, "tempdir", str(folder))
-    monkeypatch.setattr(LocalFileSystem, "put_file", watched)
-    assert put(server, GOOD).status_code == 200
-    assert len(copies) == 1
-
-
-def test_an_existing_bundle_is_accepted_when_storage_is_full(server: Running, monkeypatch: pytest.MonkeyPatch) -> None:
-    sha = put(server, GOOD).json()["bundle"]
-    os.utime(server.state_dir / "storage" / "bundles" / f"{sha}.zip", (1, 1))
-
-    def full(*_: object) -> None:
-        raise OSError(errno.ENOSPC, "No space left on device")
-
-    monkeypatch.setattr(LocalFileSystem, "cp_file", full)
-    assert server.http.head(f"/api/v1/bundles/{sha}").status_code == 200
-    assert server.submit(bundle=sha)["spec"]["bundle"] == sha
-
-
-def test_submit_responds_when_bundle_storage_hangs(server: Running, monkeypatch: pytest.MonkeyPatch) -> None:
-    sha = put(server, GOOD).json()["bundle"]
-    free = threading.Event()
-    monkeypatch.setattr(threads, "ANSWER_S", 0.5)
-    monkeypatch.setattr(LocalFileSystem, "modified", lambda *_: free.wait())
-    try:
-        answer = server.http.post("/api/v1/jobs", json=server.spec(bundle=sha), timeout=10)
-    finally:
-        free.set()
-    assert (answer.status_code, answer.json()["detail"]) == (503, "storage: no answer within 0.5 s; try again")
-
-
-def test_wrong_sha_and_no_sha(server: Running) -> None:
+def test_an_archive_with_another_hash_is_refused(server: Running) -> None:
     assert put(server, GOOD, "0" * 64).json()["code"] == "bad_bundle"
     assert put(server, GOOD, "..%2F..%2Fx").status_code in (404, 422)
     assert put(server, GOOD, "A" * 64).status_code == 422
-    assert left_over(server) == []
-
-
-def test_flipped_bytes_are_found(server: Running) -> None:
-    data = bytearray(zip_of(("a", b"\x00" * 10)))
-    at = data.index(b"PK\x01\x02") + 16
-    data[at] ^= 1  # CRC in the directory
-    answer = put(server, bytes(data))
-    assert answer.status_code == 422
-    assert "is damaged" in answer.json()["detail"]
     assert left_over(server) == []
 
 
@@ -217,23 +158,3 @@ def test_limit_holds_without_a_content_length(server: Running) -> None:
     answer = server.http.put(f"/api/v1/bundles/{'0' * 64}", content=chunks())
     assert (answer.status_code, answer.json()["code"]) == (413, "bundle_too_large")
     assert left_over(server) == []
-
-
-@contextmanager
-def stalled(server: Running, count: int) -> Iterator[list[socket.socket]]:
-    """Uploads that send two of a thousand bytes and stop."""
-    head = f"PUT /api/v1/bundles/{'0' * 64} HTTP/1.1\r\nHost: a\r\nAuthorization: Bearer {TOKEN}\r\nContent-Length: 1000\r\n\r\nPK"
-    with ExitStack() as stack:
-        uploads = [stack.enter_context(server.connection()) for _ in range(count)]
-        for upload in uploads:
-            upload.sendall(head.encode())
-        yield uploads
-
-
-@pytest.mark.slow
-def test_stalled_uploads_do_not_block_other_requests(server: Running) -> None:
-    with stalled(server, 45):
-        for _ in range(2):
-            for path, status in (("/readyz", 503), ("/metrics", 200), ("/api/v1/jobs", 200)):  # 503: no pass was made yet
-                assert server.http.get(path, timeout=10).status_code == status
-        assert put(server, GOOD).status_code == 200

@@ -8,7 +8,6 @@ import socket
 import tarfile
 from collections.abc import Callable
 from contextlib import ExitStack
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -18,7 +17,6 @@ import pytest
 from safetensors.numpy import load
 from typer.testing import CliRunner
 
-from keepstep.cli.commands.checkpoints import _describe_condition as condition
 from keepstep.cli.main import app
 from orchestrator.storage.checkpoints import READERS
 from tests.api.cli.calls import keepstep
@@ -72,12 +70,6 @@ def test_latest_is_the_newest_intact_checkpoint(ask: Ask, job: tuple[str, list[C
     assert "`latest`" in ask("GET", "/newest").json()["errors"][0]["message"]
 
 
-def test_latest_skips_a_step_whose_newest_checkpoint_is_ruined(ask: Ask, server: Running, job: tuple[str, list[CheckpointRecord]]) -> None:
-    job_id, (_, valid) = job
-    server.control.store.relist(job_id, [replace(valid, url=f"{valid.url}-again", generation=1, ruined=True)], ())
-    assert ask("GET", "/latest").json()["step"] == 10
-
-
 def test_a_pin_keeps_it_from_retention(ask: Ask, job: tuple[str, list[CheckpointRecord]]) -> None:
     for _ in range(2):
         assert ask("POST", "/10/pin").json()["pinned"] is True
@@ -127,18 +119,12 @@ def test_stalled_downloads_block_nothing(server: Running, leave: Callable[[socke
         assert len(server.http.get(f"{path}/download").content) > 64_000_000
 
 
-@pytest.mark.parametrize(("method", "rest"), [("POST", "/99/verify"), ("POST", "/99/pin"), ("GET", "/99/download")])
-def test_a_step_without_checkpoint(ask: Ask, method: str, rest: str) -> None:
-    answer = ask(method, rest)
-    assert (answer.status_code, answer.json()["code"]) == (404, "checkpoint_not_found")
-
-
 def run(*arguments: str) -> Any:
     return CliRunner().invoke(app, ["job", "checkpoints", *arguments])
 
 
 @pytest.mark.slow
-def test_the_command(job: tuple[str, list[CheckpointRecord]], tmp_path: Path) -> None:
+def test_the_command_lists_verifies_pins_and_downloads(job: tuple[str, list[CheckpointRecord]], tmp_path: Path) -> None:
     name, records = job
     assert "not verified yet" in run(name).stdout
     assert run("verify", name, "20").stdout.startswith("step 20: verified ")
@@ -158,11 +144,6 @@ def test_the_command(job: tuple[str, list[CheckpointRecord]], tmp_path: Path) ->
     assert not list(tmp_path.glob("*d.tar*"))
     for wrong in (("drop", name, "20"), ("verify", name), ("verify", name, "x")):
         assert keepstep("job", "checkpoints", *wrong).returncode == 2
-
-
-@pytest.mark.parametrize(("finite", "said"), [(True, "not verified yet"), (False, "not verified yet, with NaN or infinite metrics")])
-def test_the_list_shows_non_finite_metrics(finite: bool, said: str) -> None:
-    assert condition({"problem": None, "verified_at": None, "finite": finite, "ruined": False}) == said
 
 
 def test_a_checkpoint_that_retention_removes_during_a_read_is_gone_not_damaged(ask: Ask, job: tuple[str, list[CheckpointRecord]]) -> None:

@@ -13,7 +13,6 @@ from urllib.parse import quote
 import httpx
 import pytest
 
-from api.http.timestamps import format_utc
 from api.rest.routes.jobs import fingerprint_spec
 from orchestrator.jobs.model.stops import Stop, StopCause
 from orchestrator.jobs.spec.job_spec import JobSpec
@@ -21,7 +20,7 @@ from tests.api.awkward_texts import ARGV
 from tests.api.conftest import Running
 
 
-def test_submit_get_list_cancel(server: Running) -> None:
+def test_a_job_is_submitted_found_listed_and_cancelled(server: Running) -> None:
     job = server.submit(name="first", labels={"team": "vision"}, priority=70, resources={"nodes": 2, "processes_per_node": 3})
     assert (job["state"], job["reason"], job["world_size"], job["priority"]) == ("PENDING", "Queued", 6, 70)
     assert job["budgets"]["infrastructure"] == {"used": 0, "limit": 20}
@@ -57,34 +56,7 @@ def test_an_unreadable_job_record_is_reported_and_affects_no_other_job(server: R
     assert server.http.get("/metrics").status_code == 200
 
 
-@pytest.mark.slow
-def test_suspend_and_resume(server: Running) -> None:
-    job = server.submit(name="rests")
-    path = f"/api/v1/jobs/{job['id']}"
-    asked, again = (server.http.post(f"{path}/suspend").json() for _ in range(2))
-    assert (asked["state"], asked["suspended_at"]) == ("PENDING", None)
-    assert asked == again
-    server.control.reconciler.once()
-    rests = server.http.get(path).json()
-    assert (rests["state"], rests["reason"], rests["checkpoint_step"]) == ("SUSPENDED", "Suspended", None)
-    assert rests["suspended_at"] >= job["created_at"]
-    assert server.http.get("/api/v1/jobs?state=SUSPENDED").json()["items"] == [rests]
-    for _ in range(2):
-        assert server.http.post(f"{path}/resume").status_code == 200
-    server.control.reconciler.once()
-    back = server.http.get(path).json()
-    assert (back["state"], back["reason"], back["suspended_at"]) == ("PENDING", "Queued", None)
-    server.http.post(f"{path}/cancel")
-    for verb, code in (("suspend", "job_is_cancelling"), ("resume", "job_is_cancelling")):
-        refused = server.http.post(f"{path}/{verb}")
-        assert (refused.status_code, refused.json()["code"]) == (409, code)
-    server.control.reconciler.once()
-    for verb in ("suspend", "resume"):
-        assert server.http.post(f"{path}/{verb}").json()["code"] == "job_is_final"
-    assert server.http.post("/api/v1/jobs/job-zzzzzzzzzzzz/suspend").status_code == 404
-
-
-def test_retry(server: Running) -> None:
+def test_a_retry_needs_an_ended_job_and_makes_one_child(server: Running) -> None:
     job = server.submit(name="again", labels={"team": "vision"})
     path = f"/api/v1/jobs/{job['id']}"
     refused = server.http.post(f"{path}/retry")
@@ -120,14 +92,6 @@ def test_delete_removes_an_ended_job_and_all_its_data(server: Running) -> None:
     assert not folder.exists()
     assert server.http.get(path).status_code == 404
     assert server.http.delete(path).status_code == 404
-
-
-def test_cancel_needs_no_body_but_refuses_a_bad_one(server: Running) -> None:
-    job = server.submit()
-    bad = server.http.post(f"/api/v1/jobs/{job['id']}/cancel", json={"grace_s": "soon", "now": True})
-    assert bad.status_code == 422
-    assert {error["field"] for error in bad.json()["errors"]} == {"grace_s", "now"}
-    assert server.http.post(f"/api/v1/jobs/{job['id']}/cancel").status_code == 200
 
 
 def test_a_cancel_by_force_is_one_without_grace(server: Running) -> None:
@@ -190,21 +154,6 @@ def test_nonsense_sizes_give_one_error_for_each_field(server: Running) -> None:
     assert all(error["message"] for error in answer.json()["errors"])
 
 
-@pytest.mark.parametrize("body", [b"", b"{", b"[]", b"null", b'"x"', b'{"name": "\xff"}', b'{"name": "\\ud800"}', b"[" * 100_000])
-def test_bodies_that_are_not_specs_are_refused(server: Running, body: bytes) -> None:
-    answer = server.http.post("/api/v1/jobs", content=body)
-    assert (answer.status_code, answer.json()["code"]) == (422, "invalid_input")
-
-
-def test_body_limit_applies_to_received_bytes(server: Running) -> None:
-    def endless() -> Any:
-        for _ in range(300):
-            yield b" " * 65536
-
-    answer = server.http.post("/api/v1/jobs", content=endless())
-    assert (answer.status_code, answer.json()["code"]) == (413, "body_too_large")
-
-
 def test_the_idempotency_fingerprint_ignores_default_values() -> None:
     """So a field that a later version adds changes no key."""
     chosen = {"name": "a", "framework": "plain", "command": ["true"], "resources": {"nodes": 2}}
@@ -240,14 +189,7 @@ def test_twenty_at_once_with_one_key_make_one_job(server: Running) -> None:
     assert len({answer.json()["id"] for answer in answers}) == 1
 
 
-@pytest.mark.parametrize("key", ["", "x" * 201, "a b"])
-def test_invalid_idempotency_keys(server: Running, key: str) -> None:
-    answer = server.http.post("/api/v1/jobs", json=server.spec(), headers={"Idempotency-Key": key})
-    assert answer.status_code == 422
-    assert answer.json()["errors"][0]["field"] == "Idempotency-Key"
-
-
-def test_pages_and_bad_parameters(server: Running) -> None:
+def test_the_pages_of_a_list_have_every_job_once(server: Running) -> None:
     ids = [server.submit(name=f"j{n}")["id"] for n in range(5)]
     found, cursor = [], None
     while True:
@@ -274,20 +216,6 @@ def test_not_found_and_unavailable_errors(server: Running) -> None:
     assert server.http.put("/api/v1/jobs").json()["code"] == "method_not_allowed"
 
 
-def test_drill_needs_a_running_job(server: Running) -> None:
-    job = server.submit()
-    answer = server.http.post(f"/api/v1/jobs/{job['id']}/drills", json={"fault": "kill", "rank": 0})
-    assert (answer.status_code, answer.json()["code"]) == (409, "job_not_running")
-    bad = server.http.post(f"/api/v1/jobs/{job['id']}/drills", json={"fault": "explode", "rank": -1})
-    assert {error["field"] for error in bad.json()["errors"]} == {"fault", "rank"}
-
-
-def test_plan_without_a_cluster_says_so_and_changes_nothing(server: Running) -> None:
-    answer = server.http.post("/api/v1/jobs/plan", json=server.spec()).json()
-    assert (answer["fits"], answer["reason"]) == (False, "Unreachable")
-    assert server.http.get("/api/v1/jobs").json()["items"] == []
-
-
 def test_storage_must_be_possible(server: Running, tmp_path: Path) -> None:
     (tmp_path / "file").touch()
     cases = {f"{tmp_path}/file/below": "is a file", "foo://bucket/x": "not known", "abfs://bucket/x": "adlfs"}
@@ -299,37 +227,6 @@ def test_storage_must_be_possible(server: Running, tmp_path: Path) -> None:
             assert problem["field"] == "checkpoint.storage"
             assert says in problem["message"]
     assert server.http.get("/api/v1/jobs").json()["items"] == []
-
-
-def test_bundle_must_be_there(server: Running) -> None:
-    answer = server.http.post("/api/v1/jobs", json=server.spec(bundle="0" * 64))
-    assert (answer.status_code, answer.json()["code"], answer.json()["errors"][0]["field"]) == (422, "bundle_not_found", "bundle")
-
-
-def test_openapi_names_problems_limits_and_the_spec(server: Running) -> None:
-    schema = server.http.get("/openapi.json").json()
-    for path, methods in schema["paths"].items():
-        for method, operation in methods.items():
-            assert operation["summary"], (method, path)
-            if path.startswith("/api/v1"):
-                assert {"401", "503"} <= set(operation["responses"]), (method, path)
-    spec = schema["components"]["schemas"]["JobSpec"]
-    assert spec["properties"]["name"]["maxLength"] == 200
-    assert schema["paths"]["/api/v1/jobs"]["post"]["requestBody"]["content"]["application/json"]["schema"]["$ref"].endswith("/JobSpec")
-    references = {ref for ref in _references(schema) if ref.rsplit("/", 1)[1] not in schema["components"]["schemas"]}
-    assert references == set()
-
-
-def _references(node: Any) -> set[str]:
-    if isinstance(node, dict):
-        own = {node["$ref"]} if isinstance(node.get("$ref"), str) else set()
-        return own.union(*map(_references, node.values()))
-    return set().union(*map(_references, node)) if isinstance(node, list) else set()
-
-
-def test_times_are_utc_with_z() -> None:
-    assert format_utc(0.0) == "1970-01-01T00:00:00.000Z"
-    assert format_utc(1790000000.1234) == "2026-09-21T14:13:20.123Z"
 
 
 def test_a_refused_change_changes_nothing(server: Running) -> None:

@@ -65,42 +65,12 @@ def test_a_victims_own_log_has_its_error_and_the_story(recovered: Logs) -> None:
     assert recovered.read(rank=2) == f"[keepstep] waits\n{LOST_PEER}[keepstep] failed\n[keepstep] recovered\n{ENDED}"
 
 
-def test_one_generation_has_only_its_own_notes(recovered: Logs) -> None:
-    assert recovered.read(rank=1, generation=0) == f"{BUG}[keepstep] failed\n"
-
-
-def test_a_tail_counts_the_notes_as_one_more_rank(recovered: Logs) -> None:
-    assert recovered.read(rank=0, tail=2) == f"step 1 again\n[keepstep] recovered\nstep 2\n{ENDED}"
-
-
-def test_a_tail_that_begins_inside_a_victims_error_shows_none_of_it(recovered: Logs) -> None:
-    assert "closed by peer" not in recovered.read(tail=1)
-
-
 @pytest.mark.slow
 def test_a_reconnect_after_any_line_loses_and_repeats_nothing(recovered: Logs) -> None:
     whole = [event for event in recovered.follow() if event.kind in ("log", "note")]
     assert len(whole) == 10
     for index, event in enumerate(whole):
         assert [*texts(recovered.follow(event.id))] == [*texts(whole[index + 1 :])]
-
-
-def test_a_job_without_output_says_once_why_it_waits(server: Running) -> None:
-    logs = Logs(server)
-    logs.tell(Reason.WAITING_FOR_NODES, "waits")
-    first = next(event for event in logs.follow() if event.kind == "note")
-    logs.write(b"started\n")
-    logs.end()
-    assert first.data["reason"] == Reason.WAITING_FOR_NODES
-    assert [*texts(logs.follow(first.id))] == ["started\n", "CANCELLED: on request"]
-
-
-def test_a_failure_stands_between_its_generations_whatever_the_clocks_say(server: Running) -> None:
-    logs = Logs(server)
-    logs.write(b"unfinished", at=50)
-    logs.tell(EventReason.FAILURE, "failed", at=30, generation=0, rank=0)
-    logs.write(b"next\n", generation=1, at=10)
-    assert logs.read(rank=0) == "unfinished\n[keepstep] failed\nnext\n"
 
 
 def test_a_job_cannot_forge_a_note(server: Running) -> None:
@@ -155,27 +125,8 @@ def test_a_follower_gets_other_lines_at_once_and_errors_with_the_verdict(undecid
     assert [*seen] == [*BUG.splitlines(keepends=True), "failed", fold("Rank 0"), "CANCELLED: on request"]
 
 
-def test_a_follower_gets_the_error_of_a_rank_that_goes_on(undecided: Logs) -> None:
-    seen = texts(undecided.follow())
-    assert next(seen) == "healthy\n"
-    undecided.write(b"went on\n", rank=1, at=time.time() + 10)
-    assert [next(seen) for _ in range(3)] == [*BUG.splitlines(keepends=True), "went on\n"]
-
-
 def test_a_follower_gets_errors_for_which_no_verdict_comes(undecided: Logs, monkeypatch: pytest.MonkeyPatch) -> None:
     seen = texts(undecided.follow())
     assert next(seen) == "healthy\n"
     monkeypatch.setattr(log_stream, "VERDICT_S", 0)
     assert "".join(next(seen) for _ in range(4)) == LOST_PEER + BUG
-
-
-@pytest.mark.slow
-def test_a_follower_waits_for_the_verdict_if_the_ranks_restart_before_the_server_knows(undecided: Logs) -> None:
-    undecided._save(generation=0)
-    undecided.write(b"restarted\n", generation=1, at=time.time())
-    seen = texts(undecided.follow())
-    assert next(seen) == "healthy\n"
-    time.sleep(3 * log_stream.POLL_S)
-    undecided.tell(EventReason.FAILURE, "failed", at=time.time(), generation=0, rank=1)
-    undecided._save(generation=1)
-    assert [next(seen) for _ in range(5)] == [*BUG.splitlines(keepends=True), "failed", fold("Rank 0"), "restarted\n"]

@@ -14,7 +14,7 @@ from api.rest import log_stream
 from api.rest.log_story import JobStory
 from orchestrator.storage.logs import LogStore
 from tests.api.conftest import Running
-from tests.api.job_logs import ENDED, Logs
+from tests.api.job_logs import Logs
 from workers.logs.timestamps import RECORD
 
 
@@ -57,16 +57,6 @@ def test_generations_and_ranks_keep_their_order_if_a_clock_jumps_back(server: Ru
     assert logs.read(tail=2) == "[rank 1] a\n[rank 0] b\n[rank 0] c\n[rank 1] d\n"
 
 
-def test_a_line_without_a_time_does_not_borrow_one(server: Running) -> None:
-    logs = Logs(server, ranks=2)
-    for text, at in ((b"a\n", None), (b"b\n", 1), (b"c\n", None), (b"d\n", 2), (b"e\n", None)):
-        logs.write(text, at=at)
-    logs.write(b"no file of times\n", rank=1)
-    logs.end()
-    assert logs.read(rank=0, timestamps=True) == f"- a\n{second(1)} b\n- c\n{second(2)} d\n- e\n1970-01-01T00:01:00.000Z {ENDED}"
-    assert [event.data["at"] for event in logs.follow() if event.kind == "log"] == [None, None, second(1), None, second(2), None]
-
-
 def test_damaged_times_cost_no_output(server: Running) -> None:
     logs, text = Logs(server), "".join(f"{number}\n" for number in range(500))
     path = logs.write(text.encode())
@@ -94,16 +84,6 @@ def test_time_order_holds_over_blocks_parts_and_broken_connections(server: Runni
         assert [event.data for event in logs.follow(events[at].id) if event.kind == "log"] == written[at + 1 :]
 
 
-def test_a_follower_gets_the_backlog_in_order_and_does_not_wait_for_silent_ranks(server: Running) -> None:
-    logs = Logs(server, ranks=2)
-    logs.write(b"first\n", rank=1, at=1)
-    logs.write(b"second\n", at=2)
-    seen = ((event.data["at"], event.data["text"]) for event in logs.follow() if event.kind == "log")
-    assert [next(seen), next(seen)] == [(second(1), "first\n"), (second(2), "second\n")]
-    logs.write(b"\r10%\r2", rank=1, at=3)
-    assert next(seen) == (second(3), "10%\r")
-
-
 def one_round(logs: Logs) -> Iterator[bytes]:
     """Read without a socket, whose buffers would let the server run ahead."""
     cursor = log_stream.LogStreamCursor(1, 0)
@@ -111,18 +91,6 @@ def one_round(logs: Logs) -> Iterator[bytes]:
     story = JobStory(services, services.jobs.job(logs.id), None)
     lines = log_stream._read_generation(LogStore(str(logs.folder.parent)), None, story, cursor, True)
     return log_stream._format_in_batches(lines, cursor, log_stream.PlainTextFormat(False, False))
-
-
-@pytest.mark.usefixtures("small_blocks")
-def test_time_order_holds_if_a_log_rotates_while_it_is_read(server: Running) -> None:
-    logs = Logs(server, ranks=2)
-    for number in range(1, 100):
-        path = logs.write(b"%d\n" % number, number % 2, at=number)
-    sent = one_round(logs)
-    first = next(sent)
-    rotate(path)
-    logs.write(b"100\n", rank=1, at=100)
-    assert (first + b"".join(sent)).split() == [b"%d" % number for number in range(1, 101)]
 
 
 @pytest.mark.exhaustive

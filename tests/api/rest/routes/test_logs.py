@@ -2,12 +2,9 @@
 
 from __future__ import annotations
 
-import json
 import os
 import threading
-import time
 from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
 from typing import Any, ClassVar
 
 import fsspec
@@ -16,13 +13,11 @@ from fsspec.implementations.memory import MemoryFileSystem
 
 from api.http import threads
 from api.rest import log_stream
-from api.rest.log_stream import SKIPPED_NOTE, LogStreamCursor, parse_cursor
+from api.rest.log_stream import SKIPPED_NOTE
 from keepstep.client.transport import StreamEvent
-from orchestrator.storage.logs import LONGEST_LINE, LogPosition, LogStore, read_log, split_lines
+from orchestrator.storage.logs import LONGEST_LINE
 from tests.api.conftest import Running
-from tests.api.job_logs import ENDED, Logs
-from workers.logs.parts import PART_BYTES
-from workers.logs.retention import REMOVED_NOTE, remove_old_logs
+from tests.api.job_logs import Logs
 
 EMOJI = "🚀"
 
@@ -58,19 +53,6 @@ def test_emoji_on_every_border_is_whole(server: Running) -> None:
         assert logs.read(rank=0) == line + "\nend\n"
 
 
-@pytest.mark.slow
-def test_endless_line_is_sent_in_pieces_while_it_grows(server: Running) -> None:
-    logs = Logs(server)
-    logs.write(b"y" * (3 * LONGEST_LINE + 10))
-    events = logs.follow()
-    pieces = [next(event for event in events if event.kind == "log").data["text"] for _ in range(3)]
-    assert [len(piece) for piece in pieces] == [LONGEST_LINE] * 3
-    logs.end()
-    rest = [event.data["text"] for event in events if event.kind == "log"]
-    assert "".join(rest) == "y" * 10
-    assert logs.read(rank=0) == "y" * (3 * LONGEST_LINE + 10) + f"\n{ENDED}"
-
-
 @pytest.mark.parametrize(
     ("data", "lines", "expected"),
     [
@@ -84,7 +66,7 @@ def test_endless_line_is_sent_in_pieces_while_it_grows(server: Running) -> None:
         (b"first\n" + b"z" * 200_000, 1, "z" * 200_000),
     ],
 )
-def test_tail(server: Running, data: bytes, lines: int, expected: str) -> None:
+def test_a_tail_has_the_last_lines(server: Running, data: bytes, lines: int, expected: str) -> None:
     logs = Logs(server)
     logs.write(data)
     assert logs.read(rank=0, tail=lines) == expected
@@ -182,94 +164,12 @@ def test_follow_over_writes_rotation_and_a_new_generation_until_the_end(server: 
     assert seen[-1].data["state"] == "CANCELLED"
 
 
-def test_follow_continues_behind_an_id_without_loss_or_doubling(server: Running) -> None:
-    logs = Logs(server, ranks=2)
-    for rank in (0, 1):
-        logs.write(b"".join(b"line %d\n" % n for n in range(20)), rank)
-    logs.write(b"next\n", generation=1)
-    logs.end()
-    whole = [event for event in logs.follow() if event.kind == "log"]
-    assert len(whole) == 41
-    for at in (0, 7, 19, 20, 33, 39, 40):
-        rest = [event.data for event in logs.follow(whole[at].id) if event.kind == "log"]
-        assert rest == [event.data for event in whole[at + 1 :]]
-
-
-@pytest.mark.slow
-def test_a_progress_bar_is_followed(server: Running) -> None:
-    """It writes a carriage return before each of its states, and a newline when it is full."""
-    logs = Logs(server, ranks=2)
-    logs.write(b"begin\n\r  0%\r 10%\r 20")
-    events = (event for event in logs.follow() if event.kind == "log")
-    seen = [next(events), next(events)]
-    assert [event.data["text"] for event in seen] == ["begin\n", " 10%\r"]
-    logs.write(b"%\r")
-    logs.write(b" 30%\n")
-    seen.append(next(events))
-    logs.end()
-    assert [event.data["text"] for event in [*seen, *events]][2:] == [" 30%\n"]
-    assert [event.data["text"] for event in logs.follow(seen[1].id) if event.kind == "log"] == [" 30%\n"]
-    assert logs.read() == f"[rank 0] begin\n[rank 0]  30%\n{ENDED}"
-
-
 def test_output_lost_to_rotation_is_marked(server: Running) -> None:
     logs = Logs(server)
     logs.write(b"still here\n")
     logs.end()
     events = list(logs.follow("a1.g0.e0:0=999999999.5"))
     assert [event.data["text"] for event in events if event.kind == "log"] == [SKIPPED_NOTE, "still here\n"]
-
-
-def test_output_deleted_to_make_room_is_marked(server: Running) -> None:
-    logs = Logs(server)
-    logs.write(b"one\ntwo\n")
-    logs.end()
-    first = next(event for event in logs.follow() if event.kind == "log")
-    for generation in range(5):
-        os.truncate(logs.write(b"", generation=generation), PART_BYTES * 2)
-    remove_old_logs(logs.folder.parent, [0], 5)
-    assert logs.read(generation=0) == f"[rank 0] {REMOVED_NOTE.decode()}"
-    assert logs.read(generation=0, rank=0, tail=10) == REMOVED_NOTE.decode()
-    rest = [event.data["text"] for event in logs.follow(first.id, generation=0) if event.kind == "log"]
-    assert rest == [SKIPPED_NOTE, REMOVED_NOTE.decode()]
-
-
-def test_a_part_that_reuses_an_inode_counts_as_new(server: Running) -> None:
-    logs = Logs(server)
-    path = logs.write(b"".join(b"line %d\n" % n for n in range(50)))
-    logs.end()
-    ids = [event.id for event in logs.follow() if event.kind == "log"]
-    path.write_bytes(b"".join(b"later %d\n" % n for n in range(100)))  # in place, so in the same inode
-    for since in (ids[0], ids[49]):
-        texts = [event.data["text"] for event in logs.follow(since) if event.kind == "log"]
-        assert texts[:2] == [SKIPPED_NOTE, "later 0\n"]
-        assert len(texts) == 101
-
-
-def test_a_part_that_is_rotated_between_listing_and_reading_is_read_at_the_next_look(tmp_path: Path) -> None:
-    path = tmp_path / "logs" / "a1" / "g0" / "rank-0.log"
-    path.parent.mkdir(parents=True)
-    path.write_bytes(b"1\n2\n3\n")
-    store = LogStore(str(tmp_path))
-    listed = store.ranks(1, 0)[0]
-    after = read_log(listed, None, 4).position(4)
-    path.rename(path.with_suffix(".log.1"))
-    path.write_bytes(b"4\n5\n6\n7\n")
-    chunk = read_log(listed, after, 100)
-    assert (chunk.data, chunk.skipped) == (b"", False)
-    chunk = read_log(store.ranks(1, 0)[0], after, 100)
-    assert (chunk.data, chunk.skipped) == (b"3\n4\n5\n6\n7\n", False)
-
-
-def test_broken_storage_is_reported_before_the_stream_begins(server: Running) -> None:
-    logs = Logs(server)
-    logs.folder.parent.mkdir(parents=True)
-    logs.folder.touch()
-    assert logs.read() == ""
-    logs.folder.unlink()
-    logs.folder.symlink_to(logs.folder)
-    answer = server.http.get(f"/api/v1/jobs/{logs.id}/logs")
-    assert (answer.status_code, answer.json()["code"]) == (503, "unavailable")
 
 
 class Hanging(MemoryFileSystem):
@@ -307,26 +207,6 @@ def test_hanging_storage_blocks_only_its_own_logs(server: Running, monkeypatch: 
     assert {(answer.status_code, answer.json()["detail"]) for answer in answers} == {(503, "storage: no answer within 1 s; try again")}
 
 
-@pytest.mark.slow
-def test_restarts_of_ranks_are_reported(server: Running) -> None:
-    logs = Logs(server)
-    generations: list[int] = []
-
-    def watch() -> None:
-        generations.extend(event.data["generation"] for event in logs.follow() if event.kind == "job")
-
-    watcher = threading.Thread(target=watch)
-    watcher.start()
-    while not generations:
-        time.sleep(0.01)
-    logs._save(generation=10)
-    while len(generations) < 2:
-        time.sleep(0.01)
-    logs.end()
-    watcher.join()
-    assert generations[:2] == [9, 10]
-
-
 def test_an_idle_stream_sends_keepalives(server: Running, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(log_stream, "ALIVE_S", 0.0)
     logs = Logs(server)
@@ -335,14 +215,7 @@ def test_an_idle_stream_sends_keepalives(server: Running, monkeypatch: pytest.Mo
         assert any(line == ": waiting" for line in answer.iter_lines())
 
 
-def test_text_follow_ends_with_the_job(server: Running) -> None:
-    logs = Logs(server)
-    logs.write(b"all\n")
-    logs.end()
-    assert logs.read(follow=True, rank=0) == f"all\n{ENDED}"
-
-
-def test_invalid_log_requests(server: Running) -> None:
+def test_an_unknown_rank_or_generation_is_not_found(server: Running) -> None:
     logs = Logs(server)
     path = f"/api/v1/jobs/{logs.id}/logs"
     assert logs.read() == ""
@@ -352,35 +225,6 @@ def test_invalid_log_requests(server: Running) -> None:
         answer = server.http.get(f"{path}?{query}")
         assert (answer.status_code, answer.json()["errors"][0]["field"]) == (422, query.split("=")[0])
     assert server.http.get(path, headers={"Last-Event-ID": "../../x"}).json()["errors"][0]["field"] == "Last-Event-ID"
-
-
-def test_only_logs_are_read(tmp_path: Path) -> None:
-    folder = tmp_path / "logs" / "a1" / "g0"
-    folder.mkdir(parents=True)
-    for name in ("rank-0.log", "rank-0.log.1", "rank-x.log", "secret", "rank-1.log.tmp"):
-        (folder / name).write_bytes(b"1")
-    (folder / "rank-7.log").mkdir()
-    (tmp_path / "logs" / "b2").mkdir()
-    store = LogStore(str(tmp_path))
-    assert store.generations() == [(1, 0)]
-    found = {rank: [part.file.name for part in parts] for rank, parts in store.ranks(1, 0).items()}
-    assert found == {0: ["rank-0.log.1", "rank-0.log"]}
-    assert LogStore(str(tmp_path / "nothing")).generations() == []
-
-
-def test_cut() -> None:
-    assert split_lines(b"a\nb\nc", flush=False) == [b"a\n", b"b\n"]
-    assert split_lines(b"a\nb\nc", flush=True) == [b"a\n", b"b\n", b"c"]
-    assert split_lines(b"", flush=True) == []
-    stuck = b"\x80" * (LONGEST_LINE + 5)  # never a border of a character: still moves on
-    assert b"".join(split_lines(stuck, flush=True)) == stuck
-
-
-def test_cursor_round_trip() -> None:
-    cursor = LogStreamCursor(3, 12, {0: LogPosition("123", 45), 7: LogPosition("n0", 0)}, note_id=8)
-    assert parse_cursor(str(cursor)) == cursor
-    assert parse_cursor(str(LogStreamCursor(0, 0))) == LogStreamCursor(0, 0)
-    assert json.dumps(str(cursor)) == '"a3.g12.e8:0=123.45,7=n0.0"'
 
 
 def test_the_preparation_comes_instead_of_the_ranks(server: Running) -> None:

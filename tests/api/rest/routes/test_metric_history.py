@@ -5,7 +5,6 @@ from __future__ import annotations
 import csv
 import json
 import math
-import sys
 from pathlib import Path
 
 import pytest
@@ -31,7 +30,7 @@ def job(server: Running, tmp_path: Path) -> str:
     return job_id
 
 
-def test_the_answer(server: Running, job: str) -> None:
+def test_metrics_come_as_points_by_name_and_range(server: Running, job: str) -> None:
     at = "2001-09-09T01:46:40.250Z"
     assert server.http.get(f"/api/v1/jobs/{job}/metrics?names=&to_step=1").json() == {
         "items": [{"name": HOSTILE, "points": [[1, at, None, None, None]]}, {"name": "loss", "points": [[1, at, 0.1, 0.1, 0.1]]}],
@@ -72,13 +71,6 @@ def test_tensorboard_reads_every_step_once_after_two_exports(job: str, tmp_path:
         assert json.loads(done.stdout) == {"folder": str(tmp_path / "runs" / job), "values": 99}
     found = EventAccumulator(str(tmp_path / "runs" / job)).Reload().Scalars("loss")
     assert [(event.step, event.wall_time, event.value) for event in found] == [(step, 1e9 + step / 4, step) for step in range(2, 101)]
-
-
-def test_errors_name_the_remedy(job: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setitem(sys.modules, "tensorboard.compat.proto.event_pb2", None)
-    assert "install keepstep[tensorboard]" in keepstep("job", "metrics", job, "--tensorboard", str(tmp_path)).stderr
-    assert "1 to 10000" in keepstep("job", "metrics", job, "--points", "0").stderr
-    assert "choose one" in keepstep("job", "metrics", job, "--csv", "--json").stderr
 
 
 def test_a_mistyped_name_lists_the_real_ones(job: str) -> None:

@@ -64,7 +64,7 @@ def test_a_job_waits_for_a_cordon_and_says_so(server: Running) -> None:
 
 
 @pytest.mark.slow
-def test_refusals(server: Running, cluster: SimCluster) -> None:
+def test_an_action_on_a_node_needs_a_reason_and_a_fitting_state(server: Running, cluster: SimCluster) -> None:
     sicken(server, cluster)
     cluster.down.add("node1")
     server.control.reconciler.once()

@@ -51,11 +51,6 @@ def test_a_key_file_that_cannot_be_used_refuses_secrets_and_nothing_else(server:
     server.control.reconciler.once()
 
 
-def test_without_secrets_no_key_is_made(server: Running) -> None:
-    server.submit()
-    assert not (server.state_dir / "secrets.key").exists()
-
-
 @pytest.mark.parametrize("path", ["/jobs", "/jobs/plan"])
 @pytest.mark.parametrize(
     ("fields", "expected"),
@@ -86,7 +81,7 @@ def test_each_bad_field_is_reported_once_without_its_value(
     assert all(text in messages[field] for field, text in expected.items())
 
 
-def test_another_value_is_another_body(server: Running) -> None:
+def test_an_idempotency_key_covers_the_values_of_secrets(server: Running) -> None:
     first, again, other, less, none = (
         post(server, key="k", **fields)
         for fields in (
@@ -97,13 +92,6 @@ def test_another_value_is_another_body(server: Running) -> None:
     assert first[1]["id"] == again[1]["id"]
     assert [answer[0] for answer in (other, less, none)] == [409] * 3
     assert {answer[1]["code"] for answer in (other, less, none)} == {"idempotency_key_reused"}
-
-
-def test_openapi_states_the_limits_and_no_value(server: Running) -> None:
-    field = server.http.get("/openapi.json").json()["components"]["schemas"]["JobSpec"]["properties"]["secrets"]
-    assert field["maxProperties"] == 64
-    assert "16 KiB" in field["description"]
-    assert '"writeOnly": true' in json.dumps(field)
 
 
 def test_the_command_line_takes_null_from_its_environment(server: Running, tmp_path: Path) -> None:

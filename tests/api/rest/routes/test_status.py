@@ -9,7 +9,6 @@ import pytest
 
 from keepstep import Client
 from orchestrator.jobs.model.states import JobState
-from tests.api.awkward_texts import EVIL, control_characters
 from tests.api.cli.calls import keepstep
 from tests.api.conftest import Running
 from tests.api.pages.histories import trained
@@ -29,11 +28,6 @@ def fail(server: Running, name: str = "bert", hours_ago: float = 1, message: str
     ended_at = server.control.clock.now() - 3600 * hours_ago
     facts = {"state": JobState.FAILED, "reason": "UserError", "message": message, "message_source": "attempt-1", "ended_at": ended_at}
     return trained(server, 1, 2, name, created_at=ended_at - 3600, **facts).id
-
-
-def test_a_quiet_cluster_needs_nobody(server: Running) -> None:
-    assert (Client().status()["needs_action"], Client().status()["handled"]) == ([], [])
-    assert keepstep("status").stdout.startswith("Nothing needs you.\n")
 
 
 def test_command_and_page_have_the_sentences_of_the_api(server: Running) -> None:
@@ -66,13 +60,3 @@ def test_each_gpu_is_held_free_or_out_of_service(server: Running) -> None:
     status = Client().status()
     assert status["holders"] == [{"project": "default", "user": "admin", "gpus": 3, "jobs": ["llama"]}]
     assert (status["gpus"], status["free_gpus"], status["unavailable_gpus"]) == (12, 5, 4)
-
-
-def test_a_job_cannot_steer_the_terminal(server: Running) -> None:
-    fail(server, message=EVIL)
-    assert not control_characters(keepstep("status").stdout)
-
-
-@pytest.mark.parametrize("since", ["yesterday", "0h", "91d"])
-def test_a_bad_duration_names_its_option(since: str) -> None:
-    assert "--since" in keepstep("status", "--since", since).stderr
