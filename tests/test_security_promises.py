@@ -150,7 +150,7 @@ PROMISES = {
         "workers/agent/ranks/test_gpu_confinement.py::test_nor_can_secrets",
     ],
     "Your files, from links in code that you submit": [
-        "api/client/test_bundle.py::test_a_link_that_leaves_the_folder_needs_consent",
+        "keepstep/client/test_bundle.py::test_a_link_that_leaves_the_folder_needs_consent",
     ],
     "The server and its records, from what a job reports": [
         "orchestrator/jobs/loop/test_hostile_reports.py::test_a_job_that_lies_pays_and_can_be_cancelled_and_deleted",

@@ -13,8 +13,7 @@ from pathlib import Path
 import httpx
 import pytest
 
-from keepstep.client import BadInput, Client
-from keepstep.client.submission import job_file as reader
+from keepstep.client import Client
 from keepstep.client.transport import CERTIFICATE_VARIABLES, PROXY_VARIABLES
 from tests.api.cli.calls import job_file, keepstep
 from tests.api.conftest import TOKEN, Running
@@ -106,52 +105,6 @@ def test_a_submit_that_waits_prints_the_job_twice_as_json(server: Running, tmp_p
         server.control.reconciler.once()
         assert json.loads(waits.communicate(timeout=60)[0]) == server.http.get(f"/api/v1/jobs/{job['id']}").json()
     assert waits.returncode == 3
-
-
-@pytest.mark.parametrize(
-    ("text", "expected"),
-    [
-        ("- a", "must be a mapping"),
-        ("a: [", "not valid YAML"),
-        ("", "must be a mapping"),
-        ("name: 2026-01-31\nframework: plain\ncommand: [null]", "command.0: must be a string; put it in quotes"),
-        ("name: x\nframework: plain\ncommand: [a]\nworking_dir: 7", "working_dir: must be a path"),
-        ("name: x\nframework: plain\ncommand: [a]\nworking_dir: nowhere", "is not a folder"),
-    ],
-)
-def test_files_that_are_not_specs_are_refused(server: Running, tmp_path: Path, text: str, expected: str) -> None:
-    path = tmp_path / "job.yaml"
-    path.write_text(text)
-    done = keepstep("submit", "-d", "-f", str(path))
-    assert done.returncode == 2
-    assert expected in done.stderr
-    assert len(done.stderr.splitlines()) >= 1
-    assert "Traceback" not in done.stderr
-
-
-REST = "name: a\nframework: plain\ncommand: [a]\n"
-
-
-@pytest.mark.parametrize(
-    ("text", "fields"),
-    [
-        (f"{REST}resources: {{nodes: 4}}\nenv: {{A: '1'}}\nresources: {{memory_gb: 8}}", ["resources"]),
-        (f"{REST}name: b\nresources:\n  nodes: 4\n  nodes: 4", ["name", "resources.nodes"]),
-        ('{"name": "a", "framework": "plain", "command": ["a"], "env": {"A": "1", "A": "1"}}', ["env.A"]),
-        (f"{REST}secrets: {{sk-1: x, sk-1: y}}\nsecrets: {{A: x}}", ["secrets"]),  # the apparent name may be a secret value
-        (f"{REST}env: &some {{A: '1', B: '1'}}\nsecrets: {{C: x}}", []),
-        (f"{REST}labels: {{<<: {{a: '1', b: '1'}}, a: '2'}}", []),  # a merged key may be overridden
-    ],
-)
-def test_a_name_that_occurs_twice_in_a_file_is_refused(tmp_path: Path, text: str, fields: list[str]) -> None:
-    path = tmp_path / "job.yaml"
-    path.write_text(text)
-    notices: list[str] = []
-    try:
-        reader.read_job_file(path)
-    except BadInput as error:
-        notices.extend(error.lines)
-    assert notices == [f"{field}: is given twice; remove one" for field in fields]
 
 
 @pytest.mark.slow

@@ -1,4 +1,4 @@
-"""Commands that take several names, and what `ls` and `get` show of a job's place."""
+"""Commands that take several names, and which jobs `ls` lists."""
 
 from __future__ import annotations
 

@@ -19,6 +19,11 @@ BOMB = "a0: &a0 [x]\n" + "".join(f"a{n}: &a{n} [{', '.join([f'*a{n - 1}'] * 10)}
 MERGED = "a0: &a0 {x: 1}\n" + "".join(f"a{n}: &a{n} {{<<: [{', '.join([f'*a{n - 1}'] * 10)}]}}\n" for n in range(1, 12))
 CHAIN = "a0: &a0 [x]\n" + "".join(f"a{n}: &a{n} [*a{n - 1}]\n" for n in range(1, 500))
 TEXTS = {  # file content -> expected error
+    "- a": "must be a mapping",
+    "a: [": "not valid YAML",
+    f"{REST}working_dir: 7": "working_dir: must be a path",
+    f"{REST}working_dir: nowhere": "is not a folder",
+    f"{REST}resources: {{nodes: 4, nodes: 4}}": "resources.nodes: is given twice",
     "[" * 2000: "nested too deeply",
     BOMB: "more than 100000 values, counting all that an alias (*) stands for",
     MERGED: "counting all that an alias (*) stands for",

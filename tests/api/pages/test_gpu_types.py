@@ -58,23 +58,6 @@ def test_a_job_that_no_node_can_run_says_so_and_starts_when_one_joins(server: Ru
     assert server.submit(resources=resources)["reason"] == "Queued"  # a cordon is temporary
 
 
-def test_the_smallest_job_gets_the_same_defaults_everywhere(server: Running, cluster: SimCluster, visitor: Visitor, tmp_path: Path) -> None:
-    see_nodes(server, cluster)
-    file = tmp_path / "code" / "job.yaml"
-    file.parent.mkdir()
-    file.with_name("train.py").touch()
-    file.write_text("{framework: pytorch, command: python train.py, resources: {gpus_per_node: 2}}")
-    texts = [
-        keepstep("job", "plan", "-f", str(file)).stderr,
-        keepstep("submit", "-d", "-f", str(file)).stderr,
-        keepstep("get", "train").stdout,
-    ]
-    for text in (*texts, visitor.get("/jobs/train/spec").text):
-        for setting in ("name=train", "resources.processes_per_node=2", "resources.memory_gb=28"):
-            assert setting in text
-    assert "idle GPUs" in keepstep("submit", "-d", "-f", str(file), "--set", "resources.processes_per_node=1").stderr
-
-
 def test_new_nodes_do_not_change_a_repeated_request(server: Running, cluster: SimCluster) -> None:
     def post(path: str, **body: object) -> int:
         return server.http.post(f"/api/v1/{path}", json=body, headers={"Idempotency-Key": path}).status_code

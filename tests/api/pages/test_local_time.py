@@ -1,4 +1,4 @@
-"""Pages show times in the reader's zone, and events in time order."""
+"""Pages show times in the reader's zone."""
 
 from __future__ import annotations
 

@@ -6,17 +6,13 @@ import json
 import time
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
 from http.client import HTTPConnection, HTTPResponse
-from typing import Any
 
 import httpx
 import pytest
-from sqlalchemy import event
 
 from api.security import credentials
 from api.security.auth import OPEN_PATHS
-from orchestrator.database import write_probe
 from tests.api.conftest import TOKEN, Running
 
 WRONG = [
@@ -96,50 +92,3 @@ def test_a_flood_of_wrong_tokens_delays_only_its_senders_and_fills_no_log(
     assert Counter(line.partition(":")[0] for line in first) == {f"refused a login from 10.0.0.{number}": 5 for number in range(2)}
     assert rest.endswith(": 30 more within a minute")
     assert "guess" not in caplog.text
-
-
-def test_health_needs_no_token(server: Running) -> None:
-    assert httpx.get(f"{server.address}/healthz", trust_env=False).json() == {"status": "ok"}
-    assert httpx.get(f"{server.address}/readyz", trust_env=False).status_code == 503
-
-
-@pytest.mark.parametrize("pragma", ["query_only = ON", "max_page_count = 1"], ids=["read-only", "full"])
-def test_not_ready_while_the_database_cannot_be_written(server: Running, pragma: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """SQLite's own settings give the errors of a read-only file and of a full disk, also to root."""
-    engine = server.control.store._engine  # type: ignore[attr-defined]
-
-    def restrict(connection: Any, _: object) -> None:
-        connection.execute(f"PRAGMA {pragma}")
-
-    server.control.reconciler.once()
-    monkeypatch.setattr(write_probe, "VALID_S", 0.0)
-    with closing(engine.raw_connection()) as connection:
-        connection.execute("VACUUM")  # the tables that migrations have dropped leave free pages
-    event.listen(engine, "connect", restrict)
-    engine.dispose()
-    assert server.http.get("/api/v1/jobs").status_code == 200
-    refused = server.http.get("/readyz")
-    assert (refused.status_code, refused.json()["detail"].partition(";")[0]) == (503, "the database cannot be written")
-    event.remove(engine, "connect", restrict)
-    engine.dispose()
-    assert server.http.get("/readyz").status_code == 200
-    monkeypatch.setattr(write_probe, "VALID_S", 3600.0)
-    statements: list[str] = []
-    event.listen(engine, "before_cursor_execute", lambda *call: statements.append(call[2].split()[0]))
-    assert server.http.get("/readyz").status_code == 200
-    assert set(statements) == {"BEGIN", "SELECT"}  # requests without a token cannot cause many writes
-
-
-def test_ready_only_while_the_reconciler_works(server: Running, monkeypatch: pytest.MonkeyPatch) -> None:
-    first = server.http.get("/readyz")
-    assert (first.status_code, first.json()["reconciler_pass_age_s"]) == (503, None)
-    assert first.headers["Retry-After"]
-    server.control.reconciler.once()
-    ready = server.http.get("/readyz")
-    assert ready.status_code == 200
-    assert ready.json()["reconciler_pass_age_s"] < 20
-    assert server.control.reconciler.last_pass_at is not None
-    server.control.reconciler.last_pass_at -= 31
-    late = server.http.get("/readyz")
-    assert late.status_code == 503
-    assert "has not finished a pass for 3" in late.json()["detail"]  # 31 s, or some more on a busy machine

@@ -21,6 +21,7 @@ from tests.api.server_state import job as job  # a fixture
 from workers.checkpoint.catalog import stage_checkpoint
 from workers.contract.agent_messages import RestoreRejection
 from workers.contract.messages import CheckpointRecord
+from workers.files.index import DATA, FileVersion, MirrorIndex, files_folder
 from workers.storage.folders import Untrusted, open_folder
 
 ARRAYS = "shared-0.safetensors"
@@ -175,3 +176,14 @@ def test_staging_writes_no_file_outside_of_shared_memory(job: tuple[str, list[Ch
     problem = stage_checkpoint(url, tmp_path / "shm", "staged", [0], 1)
     assert problem is not None
     assert (problem.why, list((tmp_path / "outside").iterdir())) == (RestoreRejection.DAMAGED, [])
+
+
+def test_a_forged_checksum_does_not_become_a_header(server: Running) -> None:
+    """A job can write the index of its files in a bucket."""
+    job = server.submit(checkpoint={"storage": "memory://bucket"})
+    files = files_folder(job["folder"])
+    files.child(DATA).write("a" * 32, [b"x"])
+    files.write("node.json", [MirrorIndex((1, 0), {"work/a": FileVersion((1, 0), 5, "a" * 32, 1, "€\n")}).dumps()])
+    answer = server.http.get(f"/api/v1/jobs/{job['id']}/files/download?path=work/a")
+    files.remove_all()
+    assert answer.json()["code"] == "files_damaged"

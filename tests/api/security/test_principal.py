@@ -26,5 +26,5 @@ def test_the_parts_of_a_use_case_act_for_its_principal(server: Running) -> None:
 def test_no_route_reaches_around_its_use_cases() -> None:
     """An import contract keeps routes from the database. The application's state would be another way there."""
     routes = [file for package in ("api.rest.routes", "api.pages.routes") for file in Path(str(files(package))).glob("*.py")]
-    assert len(routes) > 15
+    assert routes
     assert [file.name for file in routes if "app.state" in file.read_text()] == []

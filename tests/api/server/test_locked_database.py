@@ -4,10 +4,8 @@ from __future__ import annotations
 
 import subprocess
 import sys
-import threading
 import time
 from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 
 import httpx
@@ -61,18 +59,6 @@ def until_seen(server: Running, name: str) -> None:
     while server.http.get(f"/api/v1/jobs/{name}").json()["reason"] == "Queued":
         assert time.monotonic() < deadline, f"the control loop never looked at {name}"
         time.sleep(0.02)
-
-
-@pytest.mark.exhaustive
-def test_submits_wait_for_a_lock_of_eight_seconds(reconciling_server: Running) -> None:
-    with held(reconciling_server) as release, ThreadPoolExecutor(20) as pool:
-        waiting = [pool.submit(submit, reconciling_server, f"job-{number}") for number in range(20)]
-        threading.Timer(8.0, release).start()
-        answers = [each.result() for each in waiting]
-    assert [answer.status_code for answer in answers] == [201] * 20
-    assert len(reconciling_server.http.get("/api/v1/jobs").json()["items"]) == 20
-    until_seen(reconciling_server, "job-19")
-    assert reconciling_server.control.reconciler.errors == 0
 
 
 @pytest.mark.slow

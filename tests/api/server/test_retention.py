@@ -28,12 +28,12 @@ DAY = 24 * 3600.0
 
 
 @dataclass
-class Yard:
-    """A server whose retention runs only when the test calls it."""
+class StoredJobs:
+    """The jobs and bundles of a server whose retention runs only when the test calls it."""
 
     server: Running
 
-    def look(self, keep_days: float | None) -> None:
+    def run_retention(self, keep_days: float | None) -> None:
         control = self.server.control
         RetentionLoop(control.services.deletion, control.store, control.services.bundles, SteadyClock(), keep_days).once()
 
@@ -71,37 +71,37 @@ class Yard:
 
 
 @pytest.fixture
-def yard(server: Running) -> Yard:
-    return Yard(server)
+def stored(server: Running) -> StoredJobs:
+    return StoredJobs(server)
 
 
-def test_old_jobs_are_deleted_with_their_data(yard: Yard) -> None:
-    old, young, open_job = yard.ended_job(8), yard.ended_job(6), str(yard.server.submit()["id"])
-    yard.look(None)
-    assert yard.ids() == {old, young, open_job}
-    yard.look(7)
-    assert yard.ids() == {young, open_job}
-    assert (yard.folder(old).exists(), yard.folder(young).exists()) == (False, True)
+def test_old_jobs_are_deleted_with_their_data(stored: StoredJobs) -> None:
+    old, young, open_job = stored.ended_job(8), stored.ended_job(6), str(stored.server.submit()["id"])
+    stored.run_retention(None)
+    assert stored.ids() == {old, young, open_job}
+    stored.run_retention(7)
+    assert stored.ids() == {young, open_job}
+    assert (stored.folder(old).exists(), stored.folder(young).exists()) == (False, True)
 
 
-def test_an_end_that_was_reported_late_counts_from_the_report(yard: Yard) -> None:
-    job_id = yard.ended_job(30)
-    with yard.server.control.store._engine.begin() as connection:
+def test_an_end_that_was_reported_late_counts_from_the_report(stored: StoredJobs) -> None:
+    job_id = stored.ended_job(30)
+    with stored.server.control.store._engine.begin() as connection:
         newest = select(func.max(EVENTS.c.id)).where(EVENTS.c.job_id == job_id).scalar_subquery()
         connection.execute(update(EVENTS).where(EVENTS.c.id == newest).values(at=time.time() - 6 * DAY))
-    yard.look(7)
-    assert yard.ids() == {job_id}
+    stored.run_retention(7)
+    assert stored.ids() == {job_id}
 
 
-def test_an_unreadable_job_is_kept_and_blocks_no_other_deletion(yard: Yard) -> None:
-    bad, good = yard.ended_job(9), yard.ended_job(8)
-    with yard.server.control.store._engine.begin() as connection:
+def test_an_unreadable_job_is_kept_and_blocks_no_other_deletion(stored: StoredJobs) -> None:
+    bad, good = stored.ended_job(9), stored.ended_job(8)
+    with stored.server.control.store._engine.begin() as connection:
         connection.execute(update(JOBS).where(JOBS.c.id == bad).values(spec="{}"))
-    yard.look(7)
-    assert (yard.folder(bad).exists(), yard.folder(good).exists()) == (True, False)
+    stored.run_retention(7)
+    assert (stored.folder(bad).exists(), stored.folder(good).exists()) == (True, False)
 
 
-def test_a_running_server_applies_retention_on_its_own(yard: Yard, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_running_server_applies_retention_on_its_own(stored: StoredJobs, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(retention, "INTERVAL_S", 0.01)
     deleted = threading.Event()
 
@@ -110,81 +110,81 @@ def test_a_running_server_applies_retention_on_its_own(yard: Yard, monkeypatch: 
             super().delete_job(job_id)
             deleted.set()
 
-    control = yard.server.control
-    old = yard.ended_job(8)
+    control = stored.server.control
+    old = stored.ended_job(8)
     monkeypatch.setattr(control.services.deletion, "_store", Watched(control.store._engine))
     with run_control_loops(control, keep_days=7):
         assert deleted.wait(30)
-    assert (yard.ids(), yard.folder(old).exists()) == (set(), False)
+    assert (stored.ids(), stored.folder(old).exists()) == (set(), False)
 
 
-def test_a_failed_folder_removal_is_reported_and_retried(yard: Yard, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_failed_folder_removal_is_reported_and_retried(stored: StoredJobs, monkeypatch: pytest.MonkeyPatch) -> None:
     """An open file on a network drive, for instance, keeps its folder."""
-    job_id = yard.ended_job(0)
+    job_id = stored.ended_job(0)
     with monkeypatch.context() as held:
         held.setattr(os, "rmdir", lambda *_, **__: None)
-        refused = yard.server.http.delete(f"/api/v1/jobs/{job_id}")
+        refused = stored.server.http.delete(f"/api/v1/jobs/{job_id}")
         assert (refused.status_code, refused.json()["code"]) == (503, "unavailable")
         assert "KeepStep tries again every 10 minutes" in refused.json()["detail"]
-        yard.look(None)
-    assert yard.ids() == {job_id}
-    events = yard.server.http.get(f"/api/v1/jobs/{job_id}/events").json()["items"]
+        stored.run_retention(None)
+    assert stored.ids() == {job_id}
+    events = stored.server.http.get(f"/api/v1/jobs/{job_id}/events").json()["items"]
     messages = [event["message"] for event in events if event["reason"] == "NeedsAction"]
     assert len(messages) == 1
-    assert str(yard.folder(job_id)) in messages[0]
-    yard.look(None)
-    assert (yard.ids(), yard.folder(job_id).exists()) == (set(), False)
+    assert str(stored.folder(job_id)) in messages[0]
+    stored.run_retention(None)
+    assert (stored.ids(), stored.folder(job_id).exists()) == (set(), False)
 
 
-def test_a_pinned_checkpoint_keeps_its_job(yard: Yard) -> None:
-    job_id = yard.ended_job(8)
-    record = CheckpointRecord(job_id, 1, 0, 10, str(yard.folder(job_id)), 1, 1, 1, time.time(), 0.1)
-    store = yard.server.control.store
+def test_a_pinned_checkpoint_keeps_its_job(stored: StoredJobs) -> None:
+    job_id = stored.ended_job(8)
+    record = CheckpointRecord(job_id, 1, 0, 10, str(stored.folder(job_id)), 1, 1, 1, time.time(), 0.1)
+    store = stored.server.control.store
     store.save_update(
-        JobUpdate(yard.server.control.services.jobs.job(job_id), None, checkpoints=(record,)), yard.server.control.lease.require()
+        JobUpdate(stored.server.control.services.jobs.job(job_id), None, checkpoints=(record,)), stored.server.control.lease.require()
     )
     store.save_pin(job_id, record.url, time.time())
-    yard.look(7)
-    assert yard.ids() == {job_id}
+    stored.run_retention(7)
+    assert stored.ids() == {job_id}
 
 
-def test_a_bundle_is_deleted_after_a_day_without_references(yard: Yard) -> None:
-    unused, fresh, named = yard.bundle(b"1", days_ago=2), yard.bundle(b"2"), yard.bundle(b"3", days_ago=2)
-    again = yard.bundle(b"4", days_ago=2)
-    yard.bundle(b"4")  # its submit comes
-    job_id = yard.ended_job(8, bundle=named)
-    yard.age(named, 2)
-    yard.look(None)
-    assert [yard.path(sha).exists() for sha in (unused, fresh, named, again)] == [False, True, True, True]
-    yard.look(7)
-    assert (yard.ids(), yard.path(named).exists()) == (set(), False)
-    assert yard.server.http.post("/api/v1/jobs", json=yard.server.spec(bundle=named)).status_code == 422
-    assert job_id not in yard.ids()
+def test_a_bundle_is_deleted_after_a_day_without_references(stored: StoredJobs) -> None:
+    unused, fresh, named = stored.bundle(b"1", days_ago=2), stored.bundle(b"2"), stored.bundle(b"3", days_ago=2)
+    again = stored.bundle(b"4", days_ago=2)
+    stored.bundle(b"4")  # its submit comes
+    job_id = stored.ended_job(8, bundle=named)
+    stored.age(named, 2)
+    stored.run_retention(None)
+    assert [stored.path(sha).exists() for sha in (unused, fresh, named, again)] == [False, True, True, True]
+    stored.run_retention(7)
+    assert (stored.ids(), stored.path(named).exists()) == (set(), False)
+    assert stored.server.http.post("/api/v1/jobs", json=stored.server.spec(bundle=named)).status_code == 422
+    assert job_id not in stored.ids()
 
 
-def test_partial_bundles_of_a_killed_server_are_deleted_after_a_day(yard: Yard) -> None:
-    whole = yard.path(yard.bundle(b"1"))
+def test_partial_bundles_of_a_killed_server_are_deleted_after_a_day(stored: StoredJobs) -> None:
+    whole = stored.path(stored.bundle(b"1"))
     old, young = (whole.with_name(f"{whole.name}.part-{digit * 32}") for digit in "ab")
     for part in (old, young):
         part.write_bytes(b"PK")
     os.utime(old, (time.time() - 2 * DAY,) * 2)
-    yard.look(None)
+    stored.run_retention(None)
     assert sorted(whole.parent.iterdir()) == [whole, young]
 
 
-def test_a_bundle_stays_for_the_job_that_is_about_to_name_it(yard: Yard, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_bundle_stays_for_the_job_that_is_about_to_name_it(stored: StoredJobs, monkeypatch: pytest.MonkeyPatch) -> None:
     """A client that finds its bundle on the server does not send it again; another one does not even ask."""
-    asked_for, submitted = yard.bundle(b"1", days_ago=2), yard.bundle(b"2", days_ago=2)
-    store = yard.server.control.store
+    asked_for, submitted = stored.bundle(b"1", days_ago=2), stored.bundle(b"2", days_ago=2)
+    store = stored.server.control.store
     names = store.references.list_needed_bundles
 
     def named() -> set[str]:
         before = names()
-        assert yard.server.http.head(f"/api/v1/bundles/{asked_for}").status_code == 200
-        yard.server.submit(bundle=submitted)
+        assert stored.server.http.head(f"/api/v1/bundles/{asked_for}").status_code == 200
+        stored.server.submit(bundle=submitted)
         return before
 
     monkeypatch.setattr(store.references, "list_needed_bundles", named)
-    yard.look(None)
-    yard.server.submit(bundle=asked_for)
-    assert yard.path(submitted).exists()
+    stored.run_retention(None)
+    stored.server.submit(bundle=asked_for)
+    assert stored.path(submitted).exists()

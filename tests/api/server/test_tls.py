@@ -2,43 +2,34 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from pathlib import Path
 
-import httpx
 import pytest
 import trustme
-from starlette.requests import Request
-from starlette.responses import Response
-from starlette.types import Receive, Scope, Send
+from fastapi import FastAPI
 
+from api import server_record
 from api.server.serve import _reserve_port, _tls_options
-from keepstep.client.transport import build_ssl_context
+from keepstep.client import Client
+from keepstep.client.errors import SettingsError
 from orchestrator.settings import load_server_settings
 from tests.api.conftest import serving_at
 
 
-async def echo(scope: Scope, receive: Receive, send: Send) -> None:
-    body = await Request(scope, receive).body()
-    await Response(body, headers={"scheme": scope["scheme"]})(scope, receive, send)
-
-
-@pytest.fixture
-def client(tmp_path: Path) -> Iterator[httpx.Client]:
-    """A client of a server that runs ``echo`` over TLS."""
-    certificate, key = tmp_path / "server.pem", tmp_path / "server.key"
-    issued = trustme.CA().issue_cert("localhost")
-    issued.cert_chain_pems[0].write_to_path(certificate)
-    issued.private_key_pem.write_to_path(key)
-    settings = load_server_settings(tmp_path, port=0, tls_certificate=certificate, tls_key=key)
-    with _reserve_port(settings) as listener, serving_at(listener, echo, lifespan="off", **_tls_options(settings)):
-        address = f"https://127.0.0.1:{listener.getsockname()[1]}"
-        with httpx.Client(base_url=address, verify=build_ssl_context(address, str(certificate)), trust_env=False, timeout=60) as made:
-            yield made
-
-
-def test_large_bodies_pass_in_both_directions(client: httpx.Client) -> None:
-    body = bytes(range(256)) * 20_000
-    for _ in range(2):
-        answer = client.post("/", content=body)
-        assert (answer.headers["scheme"], answer.content == body) == ("https", True)
+@pytest.mark.slow
+def test_the_server_serves_tls_and_clients_check_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    authority = trustme.CA()
+    authority.cert_pem.write_to_path(tmp_path / "ca.pem")
+    authority.issue_cert("localhost").private_key_and_cert_chain_pem.write_to_path(tmp_path / "server.pem")
+    with pytest.raises(SettingsError, match="tls_certificate: cannot be used with its key"):
+        _tls_options(load_server_settings(tmp_path, tls_certificate=tmp_path / "ca.pem"))
+    settings, app = load_server_settings(tmp_path, port=0, tls_certificate=tmp_path / "server.pem"), FastAPI()
+    app.get("/api/v1/me")(lambda: {"name": "ann"})
+    with _reserve_port(settings) as listener, serving_at(listener, app, **_tls_options(settings)):
+        port = listener.getsockname()[1]
+        with pytest.raises(SettingsError, match="set SSL_CERT_FILE"):
+            Client(f"https://localhost:{port}", "token").me()
+        with server_record.publish_record(tmp_path, f"https://127.0.0.1:{port}", "token", certificate=str(tmp_path / "server.pem")):
+            assert Client(state_dir=tmp_path).me()["name"] == "ann"
+        monkeypatch.setenv("SSL_CERT_FILE", str(tmp_path / "ca.pem"))
+        assert Client(f"https://localhost:{port}", "token").me()["name"] == "ann"

@@ -29,61 +29,63 @@ from workers.contract.messages import CheckpointRecord
 
 
 @pytest.fixture
-def ask(server: Running, job: tuple[str, list[CheckpointRecord]]) -> Callable[..., httpx.Response]:
+def call_route(server: Running, job: tuple[str, list[CheckpointRecord]]) -> Callable[..., httpx.Response]:
+    """Sends a request to a path below the job's checkpoints."""
+
     def one(method: str, rest: str = "") -> httpx.Response:
         return server.http.request(method, f"/api/v1/jobs/{job[0]}/checkpoints{rest}")
 
     return one
 
 
-Ask = Callable[..., httpx.Response]
+CallRoute = Callable[..., httpx.Response]
 
 
-def listed(ask: Ask) -> list[tuple[int, bool, str | None, bool]]:
+def listed(call_route: CallRoute) -> list[tuple[int, bool, str | None, bool]]:
     """(step, was it read, problem, pinned)"""
-    return [(c["step"], c["verified_at"] is not None, c["problem"], c["pinned"]) for c in ask("GET").json()["items"]]
+    return [(c["step"], c["verified_at"] is not None, c["problem"], c["pinned"]) for c in call_route("GET").json()["items"]]
 
 
-def test_verify_reports_and_saves_its_result(ask: Ask, job: tuple[str, list[CheckpointRecord]]) -> None:
-    assert listed(ask) == [(20, False, None, False), (10, False, None, False)]
-    assert [c["finite"] for c in ask("GET").json()["items"]] == [True, True]
-    assert ask("POST", "/20/verify").json()["problem"] is None
+def test_verify_reports_and_saves_its_result(call_route: CallRoute, job: tuple[str, list[CheckpointRecord]]) -> None:
+    assert listed(call_route) == [(20, False, None, False), (10, False, None, False)]
+    assert [c["finite"] for c in call_route("GET").json()["items"]] == [True, True]
+    assert call_route("POST", "/20/verify").json()["problem"] is None
     corrupt_byte(job[1][0].url)
-    damaged = ask("POST", "/10/verify")
+    damaged = call_route("POST", "/10/verify")
     assert damaged.status_code == 200
     assert damaged.json()["problem"] == "shared-0.safetensors does not match its checksum: its data was changed"
-    assert listed(ask) == [(20, True, None, False), (10, True, damaged.json()["problem"], False)]
+    assert listed(call_route) == [(20, True, None, False), (10, True, damaged.json()["problem"], False)]
 
 
-def test_latest_is_the_newest_intact_checkpoint(ask: Ask, job: tuple[str, list[CheckpointRecord]], tmp_path: Path) -> None:
+def test_latest_is_the_newest_intact_checkpoint(call_route: CallRoute, job: tuple[str, list[CheckpointRecord]], tmp_path: Path) -> None:
     job_id, (older, newer) = job
-    assert [ask("POST", f"/latest/{verb}").json()["step"] for verb in ("pin", "unpin", "verify")] == [20, 20, 20]
+    assert [call_route("POST", f"/latest/{verb}").json()["step"] for verb in ("pin", "unpin", "verify")] == [20, 20, 20]
     corrupt_byte(newer.url)
-    assert ask("POST", "/latest/verify").json()["problem"]
-    assert ask("GET", "/latest").json()["step"] == 10
-    assert f"{job_id}-step-10.tar" in ask("GET", "/latest/download").headers["Content-Disposition"]
+    assert call_route("POST", "/latest/verify").json()["problem"]
+    assert call_route("GET", "/latest").json()["step"] == 10
+    assert f"{job_id}-step-10.tar" in call_route("GET", "/latest/download").headers["Content-Disposition"]
     keepstep("job", "checkpoints", "download", job_id, "latest", "-o", str(tmp_path))
     assert tarfile.is_tarfile(tmp_path / f"{job_id}-step-10.tar")
     corrupt_byte(older.url)
-    ask("POST", "/latest/verify")
-    assert ask("GET", "/latest").json()["code"] == "checkpoint_not_found"
-    assert "`latest`" in ask("GET", "/newest").json()["errors"][0]["message"]
+    call_route("POST", "/latest/verify")
+    assert call_route("GET", "/latest").json()["code"] == "checkpoint_not_found"
+    assert "`latest`" in call_route("GET", "/newest").json()["errors"][0]["message"]
 
 
-def test_a_pin_keeps_it_from_retention(ask: Ask, job: tuple[str, list[CheckpointRecord]]) -> None:
+def test_a_pin_keeps_it_from_retention(call_route: CallRoute, job: tuple[str, list[CheckpointRecord]]) -> None:
     for _ in range(2):
-        assert ask("POST", "/10/pin").json()["pinned"] is True
-    assert listed(ask)[1] == (10, False, None, True)
+        assert call_route("POST", "/10/pin").json()["pinned"] is True
+    assert listed(call_route)[1] == (10, False, None, True)
     assert not remove_checkpoint(job[1][0].url)
-    assert ask("POST", "/10/unpin").json()["pinned"] is False
+    assert call_route("POST", "/10/unpin").json()["pinned"] is False
     assert remove_checkpoint(job[1][0].url)
-    gone = ask("POST", "/10/pin")
+    gone = call_route("POST", "/10/pin")
     assert (gone.status_code, gone.json()["code"]) == (404, "checkpoint_not_found")
     assert not Path(job[1][0].url).exists()
 
 
-def test_download_is_a_tar_of_the_whole_checkpoint(ask: Ask, job: tuple[str, list[CheckpointRecord]]) -> None:
-    answer = ask("GET", "/20/download")
+def test_download_is_a_tar_of_the_whole_checkpoint(call_route: CallRoute, job: tuple[str, list[CheckpointRecord]]) -> None:
+    answer = call_route("GET", "/20/download")
     assert (answer.status_code, answer.headers["content-type"]) == (200, "application/x-tar")
     with tarfile.open(fileobj=io.BytesIO(answer.content)) as tar:
         names = [Path(name).name for name in tar.getnames()]
@@ -94,12 +96,12 @@ def test_download_is_a_tar_of_the_whole_checkpoint(ask: Ask, job: tuple[str, lis
     assert len(answer.content) % tarfile.RECORDSIZE == 0
 
 
-def test_a_download_of_damaged_data_is_aborted(ask: Ask, job: tuple[str, list[CheckpointRecord]]) -> None:
+def test_a_download_of_damaged_data_is_aborted(call_route: CallRoute, job: tuple[str, list[CheckpointRecord]]) -> None:
     corrupt_byte(job[1][1].url)
     with pytest.raises(httpx.RemoteProtocolError):
-        ask("GET", "/20/download")
+        call_route("GET", "/20/download")
     (Path(job[1][1].url) / "manifest.json").write_text("{")
-    refused = ask("GET", "/20/download")
+    refused = call_route("GET", "/20/download")
     assert (refused.status_code, refused.json()["code"]) == (409, "checkpoint_damaged")
 
 
@@ -130,7 +132,7 @@ def test_the_command_lists_verifies_pins_and_downloads(job: tuple[str, list[Chec
     assert run("verify", name, "20").stdout.startswith("step 20: verified ")
     corrupt_byte(records[0].url)
     damaged = run("verify", name, "10")
-    assert (damaged.exit_code, damaged.stdout[:21]) == (1, "step 10: damaged: sha"[:21])
+    assert (damaged.exit_code, damaged.stdout[:21]) == (1, "step 10: damaged: sha")
     assert run("pin", name, "20").stdout.endswith(", pinned\n")
     assert json.loads(run("unpin", name, "20", "--json").stdout)["pinned"] is False
     target = tmp_path / "c.tar"
@@ -146,16 +148,20 @@ def test_the_command_lists_verifies_pins_and_downloads(job: tuple[str, list[Chec
         assert keepstep("job", "checkpoints", *wrong).returncode == 2
 
 
-def test_a_checkpoint_that_retention_removes_during_a_read_is_gone_not_damaged(ask: Ask, job: tuple[str, list[CheckpointRecord]]) -> None:
+def test_a_checkpoint_that_retention_removes_during_a_read_is_gone_not_damaged(
+    call_route: CallRoute, job: tuple[str, list[CheckpointRecord]]
+) -> None:
     assert remove_checkpoint(job[1][0].url)
-    answer = ask("POST", "/10/verify")
+    answer = call_route("POST", "/10/verify")
     assert (answer.status_code, answer.json()["code"]) == (404, "checkpoint_not_found")
-    assert listed(ask) == [(20, False, None, False)]
+    assert listed(call_route) == [(20, False, None, False)]
 
 
-def test_a_missing_folder_means_that_storage_is_unavailable(ask: Ask, server: Running, job: tuple[str, list[CheckpointRecord]]) -> None:
+def test_a_missing_folder_means_that_storage_is_unavailable(
+    call_route: CallRoute, server: Running, job: tuple[str, list[CheckpointRecord]]
+) -> None:
     folder = server.state_dir / "storage" / "jobs" / job[0]
     folder.rename(folder.with_name("elsewhere"))
-    answer = ask("POST", "/10/verify")
+    answer = call_route("POST", "/10/verify")
     assert (answer.status_code, answer.json()["code"]) == (503, "unavailable")
-    assert len(listed(ask)) == 2
+    assert len(listed(call_route)) == 2

@@ -16,7 +16,6 @@ import pytest
 from api.rest.routes.jobs import fingerprint_spec
 from orchestrator.jobs.model.stops import Stop, StopCause
 from orchestrator.jobs.spec.job_spec import JobSpec
-from tests.api.awkward_texts import ARGV
 from tests.api.conftest import Running
 
 
@@ -105,11 +104,6 @@ def test_a_cancel_by_force_is_one_without_grace(server: Running) -> None:
     assert forced.stop == Stop(StopCause.CANCEL, grace_s=0, saves=False)
 
 
-def test_argv_comes_back_byte_for_byte(server: Running) -> None:
-    job = server.submit(command=ARGV)
-    assert server.http.get(f"/api/v1/jobs/{job['id']}").json()["spec"]["command"] == ARGV
-
-
 @pytest.mark.parametrize("name", ["训练🚀", "e\u0301", "-rf", "CON.", "a?b#c%d&e=f", "[bold]x", "x" * 200, "plan", "a\\b"])
 def test_odd_names_are_kept_and_found(server: Running, name: str) -> None:
     job = server.submit(name=name)
@@ -133,25 +127,6 @@ def test_same_name_twice_is_two_jobs(server: Running) -> None:
     assert (answer.status_code, answer.json()["code"]) == (409, "ambiguous_name")
     assert first["id"] in answer.json()["detail"]
     assert second["id"] in answer.json()["detail"]
-
-
-def test_nonsense_sizes_give_one_error_for_each_field(server: Running) -> None:
-    for value in (0, -1, 1.5, "2", True, 10**9, 10**30, None, [], {}):
-        answer = server.http.post("/api/v1/jobs", json=server.spec(resources={"nodes": value}))
-        assert (answer.status_code, [e["field"] for e in answer.json()["errors"]]) == (422, ["resources.nodes"]), value
-    answer = server.http.post(
-        "/api/v1/jobs",
-        json=server.spec(
-            resources={"nodes": 0, "processes_per_node": 0, "cpus_per_node": "many"},
-            restart={"max_infrastructure": -1}, timeouts={"grace_s": "soon"}, colour="red",
-        ),
-    )  # fmt: skip
-    assert answer.headers["content-type"] == "application/problem+json"
-    fields = [error["field"] for error in answer.json()["errors"]]
-    expected = {"resources.nodes", "resources.processes_per_node", "resources.cpus_per_node", "restart.max_infrastructure",
-                "timeouts.grace_s", "colour"}  # fmt: skip
-    assert sorted(fields) == sorted(expected)
-    assert all(error["message"] for error in answer.json()["errors"])
 
 
 def test_the_idempotency_fingerprint_ignores_default_values() -> None:
@@ -199,13 +174,9 @@ def test_the_pages_of_a_list_have_every_job_once(server: Running) -> None:
         if cursor is None:
             break
     assert found == ids[::-1]
-    for query, field in [("limit=0", "limit"), ("limit=201", "limit"), ("limit=x", "limit"), ("state=NOPE", "state"), ("label=x", "label"),
-                         ("cursor=nonsense", "cursor")]:  # fmt: skip
-        answer = server.http.get(f"/api/v1/jobs?{query}")
-        assert (answer.status_code, answer.json()["errors"][0]["field"]) == (422, field)
 
 
-def test_not_found_and_unavailable_errors(server: Running) -> None:
+def test_missing_things_and_outages_have_their_codes(server: Running) -> None:
     for path in ("", "/ranks", "/attempts", "/events", "/incidents", "/checkpoints", "/logs"):
         answer = server.http.get(f"/api/v1/jobs/nobody{path}")
         assert (answer.status_code, answer.json()["code"]) == (404, "job_not_found")

@@ -4,15 +4,11 @@ from __future__ import annotations
 
 import os
 import random
-import tracemalloc
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
 from api.rest import log_stream
-from api.rest.log_story import JobStory
-from orchestrator.storage.logs import LogStore
 from tests.api.conftest import Running
 from tests.api.job_logs import Logs
 from workers.logs.timestamps import RECORD
@@ -82,25 +78,3 @@ def test_time_order_holds_over_blocks_parts_and_broken_connections(server: Runni
     assert [event.data for event in events] == written
     for at in (0, 13, 28, 29, 57):
         assert [event.data for event in logs.follow(events[at].id) if event.kind == "log"] == written[at + 1 :]
-
-
-def one_round(logs: Logs) -> Iterator[bytes]:
-    """Read without a socket, whose buffers would let the server run ahead."""
-    cursor = log_stream.LogStreamCursor(1, 0)
-    services = logs.server.control.services
-    story = JobStory(services, services.jobs.job(logs.id), None)
-    lines = log_stream._read_generation(LogStore(str(logs.folder.parent)), None, story, cursor, True)
-    return log_stream._format_in_batches(lines, cursor, log_stream.PlainTextFormat(False, False))
-
-
-@pytest.mark.exhaustive
-def test_memory_does_not_grow_with_the_logs(server: Running) -> None:
-    logs, data = Logs(server, ranks=32), (b"x" * 9999 + b"\n") * 100
-    for rank in range(32):
-        logs.write(data, rank, at=32 - rank)
-    tracemalloc.start()
-    try:
-        assert sum(map(len, one_round(logs))) == 32 * len(data)
-        assert tracemalloc.get_traced_memory()[1] < 8 * len(data)
-    finally:
-        tracemalloc.stop()

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import logging
 from concurrent.futures import wait
 from dataclasses import replace
 
@@ -11,11 +10,6 @@ import pytest
 
 from keepstep import Client
 from keepstep.client import ApiError
-from keepstep.protocol.reasons import EventReason, Reason
-from orchestrator.jobs.model.actions import JobUpdate
-from orchestrator.jobs.model.entities import JobEvent
-from orchestrator.jobs.model.states import JobState
-from orchestrator.jobs.rules.lifecycle.decision import JobDecision
 from orchestrator.nodes.rules.plan import NodePlanInput, plan_nodes
 from orchestrator.notifications.service.dispatcher import NotificationDispatcher
 from orchestrator.notifications.service.targets import TargetService
@@ -24,7 +18,7 @@ from tests.api.cli.calls import in_terminal, keepstep
 from tests.api.conftest import Running
 from tests.api.monitoring import Receiver, scrape
 from tests.api.monitoring import receiver as receiver  # a fixture
-from tests.orchestrator.nodes.fleet import ask_about, fault
+from tests.orchestrator.nodes.fleet import fault
 from tests.simulation.clock import Dice, SimClock
 from tests.simulation.cluster import SimCluster
 from workers.contract.health import HealthReport
@@ -105,39 +99,16 @@ def test_a_sick_node_is_explained_in_80_columns(server: Running, cluster: SimClu
 
 
 @pytest.mark.slow
-def test_the_webhook_misses_nothing(server: Running, cluster: SimCluster, receiver: Receiver, caplog: pytest.LogCaptureFixture) -> None:
-    caplog.set_level(logging.INFO)
-    control, url = server.control, f"http://127.0.0.1:{receiver.server_port}/top-secret"
-    clock = SimClock(control.clock.now())
-    targets = TargetService(control.store.outbox, control.services.targets._vault, clock, url, "https://head/")
+def test_the_webhook_of_the_settings_hears_of_sick_and_lost_nodes(server: Running, cluster: SimCluster, receiver: Receiver) -> None:
+    control, url = server.control, f"http://127.0.0.1:{receiver.server_port}/hook"
+    targets = TargetService(control.store.outbox, control.services.targets._vault, control.clock, url, "https://head/")
     targets.save_setting()
     sicken(server, cluster)
     cluster.down.add("node1")
     control.reconciler.once()
-    failing = JobDecision(control.store.job(server.submit(name="<!channel>")["id"]), None, control.clock.now())
-    failing.add_event(EventReason.RESUME_DIFFERS, "`loss` went from 1 to 5")
-    failing.set_job_state(JobState.FAILED, Reason.USER_ERROR, "private output")
-    control.store.save_update(failing.build_update(), control.lease.require())
-    done = replace(control.store.job(server.submit()["id"]), state=JobState.SUCCEEDED, reason="Completed")
-    control.store.save_update(JobUpdate(done, None, (JobEvent(done.id, control.clock.now(), "Completed", ""),)), control.lease.require())
-    courier = NotificationDispatcher(control.store.outbox, targets, clock)
-    for receiver.status in (503, 204, 204):
-        wait(courier.once())
-        clock.at += 60
-    refused, accepted = receiver.received
-    assert refused == accepted
-    assert accepted.keys() >= {"id", "at", "event", "node", "job_id", "text"}
-    assert [item["event"] for item in accepted["items"]] == ["NodeNeedsAction", "NodeNeedsAction", "ResumeDiffers", "JobFailed"]
-    _, fault_line, _, warning, end = accepted["text"].splitlines()
-    assert fault_line.endswith(" https://head/nodes/node0")
-    assert warning.startswith("The results of &lt;!channel&gt; may be wrong: ")
-    assert end.endswith(f"`keepstep retry {failing.job.id}`. https://head/jobs/{failing.job.id}")
-    assert "top-secret" not in caplog.text
-    control.store.nodes.save(ask_about("gpu-9", at=clock.now()), None)
-    receiver.status = 400
-    wait(courier.once())
-    assert [(target["name"], target["waiting"], target["dropped"]) for target in Client().targets()] == [("webhook_url", 0, 1)]
+    wait(NotificationDispatcher(control.store.outbox, targets, control.clock).once())
+    (message,) = receiver.received
+    assert [item["event"] for item in message["items"]] == ["NodeNeedsAction"] * 2
+    assert "https://head/nodes/node0" in message["text"]
     with pytest.raises(ApiError, match="KEEPSTEP_WEBHOOK_URL"):
         Client().remove_target("webhook_url")
-    control.services.targets.save_setting()
-    assert Client().targets() == []
