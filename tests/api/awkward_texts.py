@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import unicodedata
 
-ARGV = ["python", "show.py", "a b", "{'k':{'n':1}}", "", "--x=$HOME", "é\n", "*", '"', "\\", "训练🚀", "\u2028"]
 HOSTILE = '"><img src=x onerror=alert(1)>'
 PROSE = (
     "rank 1 was ended by SIGKILL; see `keepstep logs JOB --rank 1` and the folder /mnt/storage/jobs/of/a/team/with/long/names for all of it"
