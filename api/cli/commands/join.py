@@ -23,11 +23,11 @@ from api.cli.commands.machine import (
     MemoryOption,
     NodeNameOption,
     RepairCommandOption,
+    ServiceOption,
     name_commands,
     parse_labels,
     run_node,
 )
-from api.cli.commands.server import ServiceOption
 from api.cli.service import systemd, units
 from keepstep.cli.commands.options import AsJson
 from keepstep.cli.output import show
@@ -103,10 +103,9 @@ def join(
         _run_member(folder, as_json, has_token=url is not None)
         return
     head = node_service.install_node_service(folder, _node_environment(), say)
-    if as_json:
-        show.print_json({"cluster": head})
-    else:
-        show.print_line(f"this machine has joined {head}, and rejoins at each boot")
+    show.print_result(
+        {"cluster": head}, f"this machine has joined {head}, and rejoins at each boot", as_json
+    )
 
 
 def _choose_service_folder(state_dir_option: Path | None) -> Path:
@@ -163,15 +162,7 @@ def _restart_without_secrets(folder: Path, as_json: bool, environment: dict[str,
     Jobs can read the arguments of this process in /proc, and perhaps its first environment.
     """
     sys.stderr.flush()
-    command = [
-        sys.executable,
-        "-P",
-        "-m",
-        "keepstep.cli.main",
-        "join",
-        "--state-dir",
-        str(folder),
-    ]
+    command = [*systemd.PROGRAM, "join", "--state-dir", str(folder)]
     if as_json:
         command.append("--json")
     os.execve(sys.executable, command, environment)
