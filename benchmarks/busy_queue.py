@@ -26,12 +26,12 @@ from unittest import mock
 
 from sqlalchemy import Engine, event, insert
 
-from orchestrator.jobs.model.stops import Stop, StopCause
+from orchestrator.jobs.model.states import Stop, StopCause
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
 
 from api.server.serve import YOUNG_OBJECTS
-from orchestrator.accounts.model.projects import ANY_TYPE, DEFAULT_PROJECT, Project
+from orchestrator.accounts.model import ANY_TYPE, DEFAULT_PROJECT, Project
 from orchestrator.bootstrap import assemble_control_plane
 from orchestrator.database.engine import open_engine, write_transaction
 from orchestrator.database.leases import take_lease
@@ -46,8 +46,7 @@ from orchestrator.jobs.rules.plan import plan_jobs
 from orchestrator.jobs.spec.job_spec import JobSpec
 from orchestrator.jobs.store.sql_store import SqlStore
 from orchestrator.nodes.model.node import Node, NodeState
-from orchestrator.scheduling.model.claims import SchedulingStatus
-from orchestrator.scheduling.model.workloads import SchedulerConfig
+from orchestrator.scheduling.model import SchedulerConfig, SchedulingStatus
 from orchestrator.scheduling.rules import queue
 from orchestrator.scheduling.rules.scheduler import schedule_jobs
 from workers.contract.messages import GroupPhase, GroupReport, NodePlace, NodeReport

@@ -28,14 +28,14 @@ from ray import cloudpickle
 
 from keepstep.protocol.peer_address import PeerAddress
 from keepstep.protocol.report import RankPhase, StepTimes
-from keepstep.snapshot.formats.slots import StoredSnapshot
+from keepstep.snapshot.slots import StoredSnapshot
 from workers.contract.agent_messages import AgentStatus, FetchStatus, HeldParity
 from workers.contract.group_spec import CheckpointPolicy, GroupSpec, Resources, RestartPolicy, Timeouts
 from workers.contract.messages import NodePlace, RankReport, RankState, SafeSteps
 from workers.contract.orders import FetchParts, LaunchRanks, OpenRendezvous, PrepareFiles
 from workers.contract.secrets import Secrets
 from workers.coordinator import actor, agents, checkpoint_listing, state_store
-from workers.coordinator.arguments import split_arguments
+from workers.coordinator.agent_actors import split_arguments
 from workers.policy.model.actions import AllowRestore, StopRanks
 from workers.system import clock
 

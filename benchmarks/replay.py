@@ -13,11 +13,17 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from orchestrator.nodes.model.labels import GPU_TYPE
-from orchestrator.scheduling.model.claims import CapacityClaim, PlannedEviction
-from orchestrator.scheduling.model.outcomes import Obstacle
-from orchestrator.scheduling.model.resources import GPUS
-from orchestrator.scheduling.model.workloads import LEVELS_S, PlacementRequest, RunningJob, SchedulerConfig
+from orchestrator.nodes.model.node import GPU_TYPE
+from orchestrator.scheduling.model import (
+    GPUS,
+    LEVELS_S,
+    CapacityClaim,
+    Obstacle,
+    PlacementRequest,
+    PlannedEviction,
+    RunningJob,
+    SchedulerConfig,
+)
 from orchestrator.scheduling.rules.pool import NodeCapacity, NodePool
 from orchestrator.scheduling.rules.scheduler import SchedulingResult, schedule_jobs
 

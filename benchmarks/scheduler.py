@@ -24,10 +24,9 @@ import numpy as np
 sys.path.insert(0, str(Path(__file__).parents[1]))
 
 from benchmarks.replay import Job, Replay
-from orchestrator.accounts.model.projects import ANY_TYPE, DEFAULT_PROJECT, Project
+from orchestrator.accounts.model import ANY_TYPE, DEFAULT_PROJECT, Project
 from orchestrator.jobs.spec.sections import Resources
-from orchestrator.scheduling.model.resources import make_capacity, node_requirements
-from orchestrator.scheduling.model.workloads import PlacementRequest, SchedulerConfig
+from orchestrator.scheduling.model import PlacementRequest, SchedulerConfig, make_capacity, node_requirements
 from orchestrator.scheduling.rules.pool import NodeCapacity
 
 NODE_GPUS = 8

@@ -21,9 +21,9 @@ from keepstep.common.save_intervals import (
     SaveCost,
     choose_checkpoint_interval,
     choose_interval,
+    round_to_steps,
     young_interval,
 )
-from keepstep.snapshot.writing.interval import round_to_steps
 
 DAY_S = 86_400.0
 MONTH_S = 30 * DAY_S

@@ -20,7 +20,7 @@ from keepstep.protocol.node_files import NodeFiles
 from keepstep.protocol.rank_config import BACKGROUND_VARIABLE, read_environment
 from keepstep.protocol.status_page import StatusPage
 from keepstep.run.api import Run
-from keepstep.snapshot.async_copy import tensor_probe
+from keepstep.snapshot.writing import mutation_guard
 
 WIDTH = 128
 STEPS, WARM_UP = 20, 5
@@ -65,7 +65,7 @@ def measure_idle_s(model: nn.Module, optimizer: torch.optim.Optimizer) -> float:
 
 def main() -> None:
     os.environ[BACKGROUND_VARIABLE] = "1"
-    tensor_probe._plan_gather = lambda group: None  # that shortcut exists only for tensors on a CPU
+    mutation_guard._plan_gather = lambda group: None  # that shortcut exists only for tensors on a CPU
     distributed.init_process_group("gloo", store=distributed.HashStore(), rank=0, world_size=1)
     for name, build in {"ResNet-50": build_resnet, "8B": lambda: build_llama(32), "70B": lambda: build_llama(80)}.items():
         print(f"{name}: {1000 * measure_idle_s(*build()):.1f} ms per snapshot")

@@ -14,8 +14,14 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from keepstep.common.stopwatch import DATA_WAIT, STOPWATCH, timed
-from keepstep.dataloading.position import LoaderPosition, prefetch
-from keepstep.dataloading.sources import ACCELERATE_LOADERS, BATCHES, LOADER, STATED_DEPTH_ATTRIBUTE
+from keepstep.dataloading.position import (
+    ACCELERATE_LOADERS,
+    BATCHES,
+    LOADER,
+    STATED_DEPTH_ATTRIBUTE,
+    LoaderPosition,
+    prefetch,
+)
 from keepstep.protocol.rank_config import read_environment
 from keepstep.state.arrays import isinstance_by_name
 from keepstep.state.tree import StateError, is_torch_tensor

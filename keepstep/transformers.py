@@ -4,7 +4,7 @@ from typing import Any
 
 from transformers import trainer as library
 
-from keepstep.integrations.trainers.support import is_in_job
+from keepstep.integrations.trainers.entry import is_in_job
 from keepstep.integrations.transformers.callback import PartsCallback
 from keepstep.integrations.transformers.entry import hook_trainer
 

@@ -23,15 +23,14 @@ from sqlalchemy.exc import DatabaseError, SQLAlchemyError
 from keepstep.client.errors import SettingsError
 from orchestrator import maintenance
 from orchestrator.database import schema
-from orchestrator.database.database_copy import backup_file, copy_database
 from orchestrator.database.engine import sqlite_path
-from orchestrator.database.leases import read_cluster, take_lease
-from orchestrator.database.server_lock import lock_database
+from orchestrator.database.leases import lock_database, read_cluster, take_lease
+from orchestrator.database.schema import backup_file, copy_database
 from orchestrator.errors import Unavailable
-from orchestrator.jobs.service.backup_catch_up import BackupReconciliation, update_from_storage
+from orchestrator.jobs.service.inventory import BackupReconciliation, update_from_storage
 from orchestrator.jobs.store.sql_store import SqlStore
 from orchestrator.settings import ServerSettings
-from orchestrator.storage.location_check import require_files
+from orchestrator.storage.checks import require_files
 from workers.storage.folders import sync_folder
 
 

@@ -15,11 +15,9 @@ from functools import partial
 
 from keepstep.client.errors import SettingsError
 from orchestrator.accounts.principal import Principal
-from orchestrator.accounts.rules.isolation import DEFAULT_UIDS
-from orchestrator.accounts.rules.user_limits import UserLimits
-from orchestrator.accounts.service.job_users import JobUsers
+from orchestrator.accounts.rules import DEFAULT_UIDS, UserLimits
 from orchestrator.accounts.service.ownership import OwnershipService
-from orchestrator.accounts.service.project_users import ProjectUsers
+from orchestrator.accounts.service.project_users import JobUsers, ProjectUsers
 from orchestrator.accounts.service.projects import ProjectService
 from orchestrator.accounts.service.users import UserService
 from orchestrator.clock import WallClock
@@ -28,49 +26,42 @@ from orchestrator.cluster.connection import ClusterProvider, RayCluster, connect
 from orchestrator.cluster.existing_cluster import ExistingCluster
 from orchestrator.cluster.monitor_client import make_monitor_client
 from orchestrator.cluster.processes.embedded_cluster import EmbeddedCluster
-from orchestrator.costs.service.cost_pass import CostPass
-from orchestrator.costs.service.costs import CostService
+from orchestrator.costs.service import CostPass, CostService
 from orchestrator.database.engine import open_engine
 from orchestrator.database.leases import (
     ServerLease,
+    lock_database,
     require_same_cluster,
     take_lease,
 )
-from orchestrator.database.server_lock import lock_database
 from orchestrator.database.vault import FernetVault
-from orchestrator.health import ServerHealth
 from orchestrator.jobs.loop.reconciler import Reconciler
 from orchestrator.jobs.rules.lifecycle.group_spec import build_storage_layout
-from orchestrator.jobs.service.checkpoint_inventory import InventoryUpdater
 from orchestrator.jobs.service.checkpoints import CheckpointService
-from orchestrator.jobs.service.deletion import DeletionService
-from orchestrator.jobs.service.drills import DrillService
-from orchestrator.jobs.service.inputs import InputChecks
-from orchestrator.jobs.service.live_inspection import LiveJobService
+from orchestrator.jobs.service.deletion import DeletionService, RetentionLoop
+from orchestrator.jobs.service.inventory import InventoryUpdater
+from orchestrator.jobs.service.live_jobs import DrillService, LiveJobService
 from orchestrator.jobs.service.observer import ClusterObserver
 from orchestrator.jobs.service.references import DataReferences
-from orchestrator.jobs.service.retention import RetentionLoop
 from orchestrator.jobs.service.secrets import JobSecrets
 from orchestrator.jobs.service.service import JobService
 from orchestrator.jobs.service.submission import SubmissionService
-from orchestrator.jobs.service.validation import SpecValidator
+from orchestrator.jobs.service.validation import InputChecks, SpecValidator
 from orchestrator.jobs.store.sql_store import SqlStore
 from orchestrator.maintenance import end_cluster_at_other_host, upgrade_database
 from orchestrator.nodes.service.node_pass import NodePass
 from orchestrator.nodes.service.nodes import NodeService
-from orchestrator.notifications.service.dispatcher import NotificationDispatcher
-from orchestrator.notifications.service.targets import TargetService
+from orchestrator.notifications.service import NotificationDispatcher, TargetService
 from orchestrator.saved_options import load_storage, save_storage
-from orchestrator.scheduling.model.workloads import SchedulerConfig
+from orchestrator.scheduling.model import SchedulerConfig
 from orchestrator.scheduling.service import JobPlanner
 from orchestrator.settings import ServerSettings, cluster_name, secrets_keys
 from orchestrator.status.service import StatusService
 from orchestrator.storage.access import restrict_storage
 from orchestrator.storage.bundles import BundleStore
 from orchestrator.storage.checkpoints import StoredCheckpoints
-from orchestrator.storage.location_check import require_home, require_marker
-from orchestrator.storage.node_check import SharedStorageCheck
-from orchestrator.use_cases import UseCases
+from orchestrator.storage.checks import SharedStorageCheck, require_home, require_marker
+from orchestrator.use_cases import ServerHealth, UseCases
 from workers.storage.confinement import acting_as_job_users
 from workers.system.clock import SteadyClock
 

@@ -17,17 +17,16 @@ from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING
 
 from keepstep.client.errors import SettingsError
-from keepstep.common.validation.secret_detection import SECRET_IN_QUERY
+from keepstep.common.secrets import SECRET_IN_QUERY
 from orchestrator import saved_options
-from orchestrator.accounts.model.permissions import UserRecord
-from orchestrator.accounts.model.projects import Project
+from orchestrator.accounts.model import Project, UserRecord
 from orchestrator.errors import Locked, Unavailable
 from orchestrator.jobs.loop import cluster_shutdown
 from orchestrator.jobs.model.entities import Job
 from orchestrator.jobs.rules.lifecycle.group_spec import build_storage_layout
 from orchestrator.jobs.rules.lifecycle.transitions import has_no_ranks_left
 from orchestrator.settings import ServerSettings, cluster_name, embedded_name
-from workers.policy.membership.lost_nodes import RANKS_END_S
+from workers.policy.lost_nodes import RANKS_END_S
 from workers.system.clock import SteadyClock
 
 if TYPE_CHECKING:
@@ -120,8 +119,7 @@ def read_accounts(settings: ServerSettings) -> tuple[list[Project], list[UserRec
 
     Raises SettingsError, Unavailable.
     """
-    from orchestrator.accounts.store.projects import SqlProjects
-    from orchestrator.accounts.store.users import SqlAccounts
+    from orchestrator.accounts.store import SqlAccounts, SqlProjects
 
     if not is_database_current(settings):
         return [], []
@@ -161,7 +159,7 @@ def release_cluster(settings: ServerSettings) -> str:
     Raises SettingsError, Unavailable.
     """
     from orchestrator.database import leases
-    from orchestrator.database.server_lock import lock_database
+    from orchestrator.database.leases import lock_database
 
     with open_database(settings.database_url) as engine, lock_database(settings.database_url):
         upgrade_database(settings)
@@ -271,7 +269,7 @@ def end_cluster_at_other_host(settings: ServerSettings, say: Callable[[str], Non
     Raises SettingsError, Unavailable.
     """
     from orchestrator.cluster.processes import embedded_cluster
-    from orchestrator.cluster.processes.cluster_network import resolve_host
+    from orchestrator.cluster.processes.embedded_cluster import resolve_host
 
     # Empty unless the cluster is open to other machines, which have stored this address.
     joined_at = saved_options.load_host(settings.state_dir)
@@ -313,7 +311,7 @@ def save_jobs(settings: ServerSettings, say: Callable[[str], None]) -> list[Job]
 
     Raises SettingsError, Unavailable.
     """
-    from orchestrator.database.server_lock import lock_database
+    from orchestrator.database.leases import lock_database
 
     with open_database(settings.database_url) as engine, lock_database(settings.database_url):
         upgrade_database(settings)

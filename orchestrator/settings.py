@@ -27,14 +27,13 @@ from pydantic_settings import (
 
 from keepstep.client.discovery import TOKEN_FILE, read_stored_token, state_folder
 from keepstep.client.errors import SettingsError
-from keepstep.common.validation.secret_detection import has_url_secret
+from keepstep.common.secrets import has_url_secret
 from orchestrator import saved_options
-from orchestrator.accounts.rules.isolation import DEFAULT_UIDS
-from orchestrator.accounts.rules.user_limits import UserLimits
+from orchestrator.accounts.rules import DEFAULT_UIDS, UserLimits
 from orchestrator.costs.rules.prices import Price
 from orchestrator.jobs.spec.sections import HOUR, NO_PASSWORD
 from orchestrator.jobs.spec.value_types import LabelName, LabelValue
-from orchestrator.scheduling.model.workloads import QueueOrder, SchedulerConfig
+from orchestrator.scheduling.model import QueueOrder, SchedulerConfig
 from orchestrator.state_folder import KEY_FILE
 
 CONFIG_FILE = "config.toml"

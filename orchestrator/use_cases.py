@@ -1,6 +1,6 @@
-"""What routes and pages can reach.
+"""What routes and pages can reach, and the health of the server itself.
 
-``ControlPlane.use_cases`` binds it to the principal of each request.
+``ControlPlane.use_cases`` binds the use cases to the principal of each request.
 """
 
 from __future__ import annotations
@@ -8,32 +8,63 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
-from orchestrator.accounts.model.permissions import AuditRecord
+from orchestrator.accounts.model import AuditRecord
 from orchestrator.accounts.principal import ScopedService
 from orchestrator.accounts.service.ownership import OwnershipService
 from orchestrator.accounts.service.projects import ProjectService
 from orchestrator.accounts.service.users import UserService
 from orchestrator.clock import WallClock
-from orchestrator.costs.service.costs import CostService
-from orchestrator.health import ServerHealth
+from orchestrator.costs.service import CostService
+from orchestrator.database.engine import FAILURES
+from orchestrator.jobs.loop.reconciler import Reconciler, ReconcilerStats
 from orchestrator.jobs.model.entities import Job
 from orchestrator.jobs.rules.lifecycle.group_spec import StorageLayout
 from orchestrator.jobs.service.checkpoints import CheckpointService
 from orchestrator.jobs.service.deletion import DeletionService
-from orchestrator.jobs.service.drills import DrillService
-from orchestrator.jobs.service.live_inspection import LiveJobService
+from orchestrator.jobs.service.live_jobs import DrillService, LiveJobService
 from orchestrator.jobs.service.service import JobService
 from orchestrator.jobs.service.submission import SubmissionService
 from orchestrator.jobs.service.validation import SpecValidator
 from orchestrator.jobs.store.queries import JobQueries
+from orchestrator.jobs.store.sql_store import SqlStore
 from orchestrator.nodes.service.nodes import NodeService
-from orchestrator.notifications.service.targets import TargetService
+from orchestrator.notifications.service import TargetService
 from orchestrator.scheduling.service import JobPlanner
 from orchestrator.status.service import StatusService
 from orchestrator.storage.bundles import BundleStore
 from orchestrator.storage.files import JobFileReader
 from orchestrator.storage.logs import LogStore
 from orchestrator.storage.metric_history import MetricHistory
+
+
+@dataclass(frozen=True)
+class ServerHealth:
+    """It reveals nothing about jobs or nodes, so it needs no principal.
+
+    ``cluster_problem``: why the server is not connected to Ray; None: it is.
+    """
+
+    _store: SqlStore
+    _reconciler: Reconciler
+    _clock: WallClock
+    cluster_problem: Callable[[], str | None]
+
+    def work(self) -> ReconcilerStats:
+        return self._reconciler.work
+
+    def pass_age_s(self) -> float | None:
+        """Return the seconds since the reconciler's last complete pass, or None before one."""
+        passed_at = self._reconciler.last_pass_at
+        return None if passed_at is None else max(0.0, self._clock.now() - passed_at)
+
+    def database_writable(self) -> bool:
+        """Return whether the database accepts writes. Raises Unavailable if it does not respond."""
+        self._store.ping()
+        return self._store.writable()
+
+    def database_failures(self) -> int:
+        """Return how many of this process's transactions found the database unavailable."""
+        return FAILURES["unavailable"]
 
 
 @dataclass(frozen=True)

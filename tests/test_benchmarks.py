@@ -11,7 +11,7 @@ import pytest
 from benchmarks import busy_queue, scheduler
 from benchmarks.bad_month.progress import Progress
 from benchmarks.bad_month.schedule import OUTAGES, Fault, plan_strikes
-from orchestrator.scheduling.model.workloads import SchedulerConfig
+from orchestrator.scheduling.model import SchedulerConfig
 
 FOLDER = Path(__file__).parents[1] / "benchmarks"
 OLD, NEW = 11, 22

@@ -52,7 +52,7 @@ def test_no_part_of_a_rank_brings_more_than_its_framework(module: str) -> None:
 @pytest.mark.slow
 def test_the_launcher_needs_only_numpy_and_xxhash() -> None:
     modules = ", ".join(module.name for module in pkgutil.walk_packages(launcher.__path__, "keepstep.launcher."))
-    added = _imported(f"{modules}, keepstep.run.start, keepstep.frameworks.plain") - _imported("numpy.random, xxhash")
+    added = _imported(f"{modules}, keepstep.run.start, keepstep.frameworks.base") - _imported("numpy.random, xxhash")
     assert {name for name in added - sys.stdlib_module_names if not name.startswith("_")} == {"keepstep"}
 
 

@@ -17,15 +17,15 @@ READS = re.compile(
 )
 READ_A_JOB = {
     "keepstep/common/exit_status.py",
-    "keepstep/launcher/preload/import_order.py",
+    "keepstep/launcher/preload/cold_start.py",
     "keepstep/launcher/command/import_scan.py",
-    "keepstep/dataloading/function_state.py",
+    "keepstep/dataloading/seek_checks.py",
     "keepstep/common/script_loops.py",
     "keepstep/common/user_code.py",
     "workers/evidence/stacks.py",
 }
-SHOW_STACKS = {"keepstep/run/reporting/errors.py", "keepstep/launcher/command/program.py"}
-READ_OUR_SOURCE = {"keepstep/run/reporting/crashes.py", "api/rest/openapi.py", "orchestrator/cluster/processes/node_supervisor.py"}
+SHOW_STACKS = {"keepstep/run/errors.py", "keepstep/launcher/command/program.py"}
+READ_OUR_SOURCE = {"keepstep/run/errors.py", "api/rest/openapi.py", "orchestrator/cluster/processes/node_supervisor.py"}
 
 
 @pytest.mark.slow

@@ -16,8 +16,8 @@ from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
 from keepstep.cli.main import SERVER_COMMANDS
+from keepstep.frameworks.registry import SUPPORTED, TESTED, find_untested_libraries
 from keepstep.frameworks.site.sitecustomize import PATH_LINE
-from keepstep.frameworks.versions import SUPPORTED, TESTED, find_untested_libraries
 
 pytestmark = pytest.mark.slow
 

@@ -31,10 +31,10 @@ from api.cli.temporary_server import (
     temporary_server,
     time_limit,
 )
-from keepstep.cli.output.terminal import escape_controls, raw_stream
+from keepstep.cli.show import escape_controls, raw_stream
 from keepstep.client.client import Client
 from keepstep.client.submission import job_file
-from keepstep.common.formatting.units import format_quantity
+from keepstep.common.formatting import format_quantity
 from keepstep.schemas import Incident
 
 # The wheel has its own copy. In a checkout, the example lies at the top.

@@ -1,6 +1,7 @@
-"""Checks what a server needs on this machine, and suggests a remedy for each problem.
+"""`keepstep doctor`: checks a server and its nodes, and suggests a remedy for each problem.
 
-Each ``_check_`` function returns what it found, or raises ``AdmissionError(problem, remedy)``.
+A machine that has joined checks only itself. Each ``_check_`` function returns what it found, or
+raises ``AdmissionError(problem, remedy)``.
 
 Invariants: every check runs, whatever the others find; a check that fails to run counts as a
 problem; the only thing written is a probe file in the storage, which is removed again.
@@ -13,27 +14,33 @@ import resource
 import shutil
 import socket
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
 from urllib.parse import urlsplit
 
 import httpx
 
-from api.cli import node_doctor
-from api.server.port_guard import bind_beside_guards
-from keepstep.client.discovery import read_server_record
-from keepstep.client.errors import SettingsError
+from api.cli import systemd, unit_files
+from api.joining import join_client
+from api.joining.join_client import check_mount
+from api.server.port_security import bind_beside_guards
+from keepstep.client.client import Client
+from keepstep.client.discovery import MEMBERSHIP_FILE, read_server_record
+from keepstep.client.errors import ClientError, SettingsError
 from keepstep.client.transport import build_ssl_context
+from keepstep.common.formatting import format_names
 from keepstep.frameworks.registry import BASES, format_choices
+from keepstep.schemas import Node
 from orchestrator import maintenance, state_folder
-from orchestrator.accounts.rules.isolation import forbids_root, isolation_gaps
+from orchestrator.accounts.rules import forbids_root, isolation_gaps
 from orchestrator.cluster import tls
 from orchestrator.cluster.existing_cluster import check_reachable
 from orchestrator.cluster.processes import cluster_record, embedded_cluster
-from orchestrator.cluster.processes.cluster_network import resolve_host
+from orchestrator.cluster.processes.embedded_cluster import resolve_host
 from orchestrator.errors import Locked, Unavailable
-from orchestrator.settings import ServerSettings, secrets_keys
+from orchestrator.settings import ServerSettings, access_token, secrets_keys
 from orchestrator.state_folder import KEY_FILE
 from orchestrator.storage import access
 from orchestrator.storage.access import inspect_isolation
@@ -42,13 +49,117 @@ from workers.health.admission import (
     AdmissionError,
     Finding,
     check_shared_memory,
+    examine_machine,
     run_check,
 )
 from workers.health.storage_proof import StorageUnusable, require_writable
 from workers.storage.folders import local_path
-from workers.system import memory_limits
+from workers.system import job_limits
 from workers.system.private_files import OTHERS, find_unsafe_parent, is_accessible
+from workers.system.ray_tls import list_local_hosts
 from workers.system.unix_users import TURN_ON_TLS
+
+
+@dataclass(frozen=True)
+class NodesFinding(Finding):
+    """The status that all of ``nodes`` have."""
+
+    nodes: tuple[str, ...] = ()
+
+
+def examine_nodes(settings: ServerSettings) -> list[Finding]:
+    """Report what the server knows about its nodes, and check this machine if it is one of them.
+
+    Returns nothing if no server runs on the state folder.
+    """
+    record = read_server_record(settings.state_dir)
+    if record is None or not record.is_running:
+        return []
+    try:
+        token = record.token or access_token(settings)
+        with Client(record.address, token, state_dir=settings.state_dir) as client:
+            nodes = client.nodes()
+            alarms = client.cluster()["alarms"]
+    except ClientError as error:
+        return [Finding("nodes", False, f"not checked: {error}", "see server.log")]
+    if any(node["stale"] for node in nodes):
+        return [Finding("nodes", False, "the server cannot reach its cluster", "see server.log")]
+    local_hosts = list_local_hosts()
+    local_gpus = [node["gpus"] for node in nodes if node["address"] in local_hosts]
+    return [
+        *(examine_machine(sum(local_gpus)) if local_gpus else ()),
+        *summarize_nodes(nodes),
+        *(Finding("alarm", False, alarm["message"]) for alarm in alarms),
+    ]
+
+
+def summarize_nodes(nodes: Sequence[Node]) -> list[NodesFinding]:
+    """Return a finding for each status of nodes, which explains the first node that has it."""
+    groups: dict[tuple[bool, str], list[Node]] = {}
+    for node in nodes:
+        groups.setdefault((_is_well(node), node["status"]), []).append(node)
+    findings = []
+    for (is_well, status), group in sorted(groups.items()):
+        names = tuple(dict.fromkeys(node["name"] for node in group))
+        example = next((node for node in group if node["why"]), None)
+        detail = format_names(names)
+        if example:
+            where = f". On {example['name']}" if len(names) > 1 else ""
+            detail += f"{where}: {example['why']}"
+        remedy = None if is_well else "`keepstep node list` says what to do"
+        findings.append(NodesFinding(f"{status} nodes", is_well, detail, remedy, names))
+    return findings
+
+
+def _is_well(node: Node) -> bool:
+    """Return whether the node is healthy, or out of service on purpose."""
+    was_shut_down = node["state"] == "UNREACHABLE" and node["status"] == "drained"
+    return was_shut_down or not (node["needs_action"] or node["status"] == "warning")
+
+
+def has_joined(settings: ServerSettings) -> bool:
+    return (settings.state_dir / MEMBERSHIP_FILE).exists()
+
+
+def examine_member(settings: ServerSettings) -> list[Finding]:
+    """Check a machine that has joined a cluster.
+
+    Such a machine has no login for the server, so no check asks the server. Raises SettingsError.
+    """
+    member = join_client.load_membership(settings.state_dir)
+    systemd.adopt_environment(
+        unit_files.NODE, settings.state_dir
+    )  # such as the credentials of a bucket
+    return [
+        run_check("node", _check_running, settings),
+        run_check("cluster", _check_head, member.head),
+        run_check("storage", check_mount, member.storage),
+        run_check("shared memory", check_shared_memory),
+        *examine_machine(member.machine.gpus),
+    ]
+
+
+def _check_running(settings: ServerSettings) -> str:
+    """Check that this machine's node runs, which is the case if ``require_no_node`` refuses."""
+    try:
+        join_client.require_no_node(settings.state_dir)
+    except SettingsError:
+        return "`keepstep join` runs. To see its health, run `keepstep doctor` on the server"
+    raise AdmissionError(
+        "this machine has joined a cluster, but its node does not run",
+        "run `keepstep join`, or start keepstep-node.service",
+    )
+
+
+def _check_head(address: str) -> str:
+    try:
+        check_reachable(address)
+    except Unavailable as error:
+        raise AdmissionError(
+            str(error), "start `keepstep up` on the first machine, and check the firewall"
+        ) from error
+    return f"the head at {address} accepts connections"
+
 
 MIN_FREE_DISK_BYTES = 5 * GIB
 MIN_OPEN_FILES = 4096
@@ -59,12 +170,12 @@ FRAMEWORK_PACKAGES = [row.extra for row in BASES.values() if row.extra]
 def examine_all(settings: ServerSettings) -> list[Finding]:
     """Check the server and its nodes, or a machine that has joined a cluster."""
     # A machine that has joined a cluster, and runs no server, can check only itself.
-    if node_doctor.has_joined(settings) and read_server_record(settings.state_dir) is None:
+    if has_joined(settings) and read_server_record(settings.state_dir) is None:
         return [
-            *node_doctor.examine_member(settings),
+            *examine_member(settings),
             run_check("open files", _check_open_files, settings),
         ]
-    return examine_server(settings) + node_doctor.examine_nodes(settings)
+    return examine_server(settings) + examine_nodes(settings)
 
 
 def examine_server(settings: ServerSettings) -> list[Finding]:
@@ -258,7 +369,7 @@ def _check_isolation(settings: ServerSettings) -> str:
                 "the built-in cluster cannot switch to the Unix users of projects",
                 "run `keepstep up` as root",
             )
-        problem = memory_limits.find_cgroup_problem()
+        problem = job_limits.find_cgroup_problem()
         if problem is not None:
             raise AdmissionError(
                 f"memory_gb is not enforced: {problem}", "let this process create cgroups"

@@ -12,7 +12,7 @@ from starlette.datastructures import FormData, MutableHeaders
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from api.http.errors import HttpError
-from keepstep.common.validation.limits import MAX_PACKED
+from keepstep.common.validation import MAX_PACKED
 from orchestrator.jobs.spec.value_types import make_spec_error
 
 MAX_JSON_BYTES = 1024 * 1024

@@ -34,7 +34,7 @@ from orchestrator.jobs.spec.errors import (
     describe_errors,
     describe_field_error,
 )
-from orchestrator.storage.code_archives import BadBundleError, BundleTooLargeError
+from orchestrator.storage.bundles import BadBundleError, BundleTooLargeError
 
 log = logging.getLogger(__name__)
 MEDIA_TYPE = "application/problem+json"

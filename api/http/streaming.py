@@ -1,4 +1,4 @@
-"""Streaming responses: logs, histories, checkpoints.
+"""Streaming responses: logs, histories and downloads.
 
 Clients can always detect an incomplete response. Event streams finish with an ``end`` event;
 without one, the client reconnects. Other responses break off.
@@ -8,15 +8,19 @@ from __future__ import annotations
 
 import json
 import logging
-from collections.abc import AsyncGenerator
+import re
+from collections.abc import AsyncGenerator, Generator
 from contextlib import aclosing
+from urllib.parse import quote
 
 from fastapi.responses import StreamingResponse
 from starlette.types import Send
 
+from api.http import threads
 from orchestrator.errors import Unavailable
 
 _log = logging.getLogger(__name__)
+
 EVENT_STREAM_TYPE = "text/event-stream"
 # After this much silence, send a comment so that proxies and clients keep the connection.
 ALIVE_S = 15.0
@@ -56,3 +60,18 @@ def sse_response(source: AsyncGenerator[bytes]) -> GuardedStreamResponse:
     return GuardedStreamResponse(
         source, media_type=EVENT_STREAM_TYPE, headers={"Cache-Control": "no-store"}
     )
+
+
+BINARY = "application/octet-stream"
+TAR = "application/x-tar"
+
+
+def download_response(
+    name: str, size: int, chunks: Generator[bytes], media_type: str
+) -> GuardedStreamResponse:
+    """Return a download of ``size`` bytes. Threads read the ``chunks``."""
+    # Browsers read the exact name. curl reads only the one in plain ASCII (RFC 6266).
+    plain = re.sub(r"[^\w .,=+@()-]", "_", name, flags=re.ASCII)
+    disposition = f"attachment; filename=\"{plain}\"; filename*=UTF-8''{quote(name, safe='')}"
+    headers = {"Content-Length": str(size), "Content-Disposition": disposition}
+    return GuardedStreamResponse(threads.DOWNLOADS.iterate(chunks), 200, headers, media_type)

@@ -25,11 +25,11 @@ from fastapi.concurrency import run_in_threadpool
 from starlette.requests import Request
 
 from api.http import threads
-from api.http.timestamps import format_utc
-from api.joining import messages
-from api.joining.tokens import LIFETIME_S, JoinToken, compute_pin, parse_token
+from api.http.formats import format_utc
+from api.joining import protocol
+from api.joining.protocol import LIFETIME_S, JoinToken, compute_pin, parse_token
 from keepstep.schemas import Invitation
-from orchestrator.accounts.model.permissions import FIRST_ADMIN, AuditRecord
+from orchestrator.accounts.model import FIRST_ADMIN, AuditRecord
 from orchestrator.accounts.principal import Principal, first_admin
 from orchestrator.bootstrap import ControlPlane
 from orchestrator.cluster.existing_cluster import split_address
@@ -148,14 +148,14 @@ class JoinGate:
             )
         return issuer
 
-    async def describe(self) -> messages.ServerFacts:
+    async def describe(self) -> protocol.ServerFacts:
         """Return what a joining machine needs for its checks. Raises Unavailable."""
         head = (await THREADS.run_with_timeout(self._running_cluster)).address
         versions = await THREADS.run_with_timeout(admission.local_versions)
         head_host, _ = split_address(head)
         # The machine connects to these ports to test the firewall.
         ports = self._probe_ports.open(head_host)
-        return messages.ServerFacts(
+        return protocol.ServerFacts(
             versions=versions,
             head=head,
             ports=ports,
@@ -164,8 +164,8 @@ class JoinGate:
         )
 
     def decide(
-        self, request: messages.JoinRequest, caller: str, issuer: Principal
-    ) -> messages.JoinVerdict:
+        self, request: protocol.JoinRequest, caller: str, issuer: Principal
+    ) -> protocol.JoinVerdict:
         """Decide whether a machine may join: run the server's checks, and audit the outcome.
 
         The verdict has Ray's token only if all checks have passed, on both sides.
@@ -193,7 +193,7 @@ class JoinGate:
             status=409 if failed_checks else 200,
         )
         self._control.store.audit.add(entry)
-        return messages.JoinVerdict(
+        return protocol.JoinVerdict(
             problems=[finding.sentence for finding in problems],
             checks=[finding.name for finding in problems],
             ray_token=None if failed_checks else cluster.token,
@@ -216,7 +216,7 @@ def get_join_gate(request: Request) -> JoinGate:
     return cast(JoinGate, request.app.state.join_gate)
 
 
-def _check_server_reaches_machine(request: messages.JoinRequest, caller: str) -> str:
+def _check_server_reaches_machine(request: protocol.JoinRequest, caller: str) -> str:
     """Check that no NAT hides the machine, and that the server can connect to its test ports."""
     if request.address != caller:
         remedy = (
@@ -230,7 +230,7 @@ def _check_server_reaches_machine(request: messages.JoinRequest, caller: str) ->
     return admission.check_ports(caller, request.ports, "the server")
 
 
-def _check_is_new(request: messages.JoinRequest, nodes: Sequence[Node]) -> str:
+def _check_is_new(request: protocol.JoinRequest, nodes: Sequence[Node]) -> str:
     """Check that no ready node has the joining machine's address or name."""
     ready_nodes = [node for node in nodes if node.state is NodeState.READY]
     same_address = next((node for node in ready_nodes if node.address == request.address), None)

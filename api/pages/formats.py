@@ -1,15 +1,52 @@
 """Formats numbers, times and money for people.
 
-Invariants: an unknown value (None) becomes empty text, never 0; times are in the reader's zone.
+An unknown value (None) becomes empty text, never 0. Times are in the reader's zone, which the
+pages' script puts into a cookie. Without that cookie, pages show UTC.
 """
 
 from __future__ import annotations
 
 import math
-from datetime import UTC, datetime
+import re
+from contextvars import ContextVar
+from datetime import UTC, datetime, timedelta, timezone, tzinfo
+from zoneinfo import ZoneInfo
 
-from api.pages.time_zone import ZONE
-from keepstep.common.formatting.units import format_duration, format_money_with_sign, format_percent
+from starlette.requests import HTTPConnection
+from starlette.types import ASGIApp, Receive, Scope, Send
+
+from keepstep.common.formatting import format_duration, format_money_with_sign, format_percent
+
+COOKIE = "keepstep_zone"
+# The zone's name, and its minutes ahead of UTC now.
+_COOKIE_PATTERN = re.compile(r"([\w/+-]{1,64}):(-?[0-9]{1,3})", re.ASCII)
+ZONE: ContextVar[tzinfo] = ContextVar("zone", default=UTC)  # of the current request
+
+
+def parse_zone_cookie(cookie: str) -> tzinfo:
+    """Return the zone of a cookie such as "Europe/Berlin:60"; UTC if it is malformed."""
+    match = _COOKIE_PATTERN.fullmatch(cookie)
+    if not match:
+        return UTC
+    zone_name, offset_minutes = match.groups()
+    try:
+        return ZoneInfo(zone_name)
+    except (KeyError, ValueError, OSError):
+        # Browsers use old names that many systems no longer know.
+        return timezone(timedelta(minutes=int(offset_minutes)))
+
+
+class TimeZoneMiddleware:
+    """ASGI middleware that sets ``ZONE``."""
+
+    def __init__(self, app: ASGIApp) -> None:
+        self._app = app
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        if scope["type"] == "http":
+            ZONE.set(parse_zone_cookie(HTTPConnection(scope).cookies.get(COOKIE, "")))
+        await self._app(scope, receive, send)
+
 
 HOUR = 3600
 DAY = 86400

@@ -11,7 +11,7 @@ from pydantic import ValidationError
 
 from api.http import body
 from api.http.errors import HttpError
-from api.security import sessions
+from api.security import credentials
 from orchestrator.jobs.spec.errors import InvalidSpecError, list_field_errors
 
 UPLOADED_FILE_KEY = "keepstep.file"  # key in the scope of a request
@@ -58,7 +58,7 @@ async def read_checked_form(request: Request) -> dict[str, str]:
         return {}
     fields = await read_form_fields(request, max_files=1)
     sent_csrf = fields.pop("csrf", "").encode(errors="replace")
-    if not hmac.compare_digest(sent_csrf, sessions.get_csrf_value(request.scope).encode()):
+    if not hmac.compare_digest(sent_csrf, credentials.get_csrf_value(request.scope).encode()):
         raise HttpError(
             403,
             "form_expired",

@@ -1,20 +1,70 @@
-"""Renders templates. Every value is escaped, and an undefined name is an error."""
+"""Renders templates, and serves their stylesheet, scripts and icon.
+
+Every value is escaped, and an undefined name is an error. The URL of a static file changes with its
+content, so browsers can cache it for good.
+"""
 
 from __future__ import annotations
 
+import gzip
+import hashlib
+from functools import cache
+from importlib.resources import files
+from pathlib import PurePath
 from typing import Any
 
-from fastapi import Request
+from fastapi import APIRouter, Request, Response
 from fastapi.responses import HTMLResponse, RedirectResponse
 from jinja2 import Environment, PackageLoader, StrictUndefined
 
-from api.http.path_prefix import PATH_PREFIX
-from api.pages import assets, formats
-from api.security import auth, sessions
-from keepstep.common.formatting.speed import format_speed
-from keepstep.common.formatting.units import format_amount, format_duration
-from orchestrator.accounts.model.permissions import Permission
+from api.http.errors import HttpError
+from api.http.headers import PATH_PREFIX
+from api.pages import formats
+from api.security import auth, credentials
+from keepstep.common.formatting import format_amount, format_duration, format_speed
+from orchestrator.accounts.model import Permission
 from orchestrator.jobs.model.states import FINAL
+
+router = APIRouter()
+
+TYPES = {".css": "text/css", ".js": "text/javascript", ".svg": "image/svg+xml"}
+FILES = {
+    file.name: file
+    for file in (
+        *(files("api.pages") / "static").iterdir(),
+        files("plotly") / "package_data" / "plotly.min.js",
+    )
+    if PurePath(file.name).suffix in TYPES
+}
+
+
+def asset_url(name: str) -> str:
+    """Return the URL of one of ``FILES``."""
+    return f"/static/{name}?version={_hash_asset(name)}"
+
+
+@cache
+def _hash_asset(name: str) -> str:
+    return hashlib.sha256(FILES[name].read_bytes()).hexdigest()[:16]
+
+
+@cache
+def _compress_asset(name: str) -> bytes:
+    return gzip.compress(FILES[name].read_bytes(), compresslevel=6)
+
+
+@router.get("/static/{name}")
+async def asset(request: Request, name: str, version: str = "") -> Response:
+    if name not in FILES:
+        raise HttpError(404, "no_such_route", "there is no such file")
+    # A tab may be open since before an upgrade.
+    caching = "public, max-age=31536000, immutable" if version == _hash_asset(name) else "no-store"
+    headers = {"Cache-Control": caching, "Vary": "Accept-Encoding"}
+    media_type = TYPES[PurePath(name).suffix]
+    if "gzip" not in request.headers.get("accept-encoding", ""):
+        return Response(FILES[name].read_bytes(), 200, headers, media_type)
+    return Response(_compress_asset(name), 200, headers | {"Content-Encoding": "gzip"}, media_type)
+
 
 POLL = "KeepStep-Poll"  # request header of the script's polls
 FILTERS = (
@@ -42,7 +92,7 @@ TEMPLATES.filters["amount"] = format_amount
 TEMPLATES.filters["duration"] = format_duration
 TEMPLATES.filters["speed"] = format_speed
 TEMPLATES.tests["ended"] = lambda job: job["state"] in FINAL
-TEMPLATES.globals["static"] = assets.asset_url
+TEMPLATES.globals["static"] = asset_url
 TEMPLATES.globals["root"] = PATH_PREFIX.get
 
 
@@ -71,7 +121,7 @@ def render_page(
         "request": request,
         "now": request.app.state.control.clock.now(),
         "polled": is_poll(request),
-        "csrf": sessions.get_csrf_value(request.scope),
+        "csrf": credentials.get_csrf_value(request.scope),
     }
     principal = request.scope.get(auth.PRINCIPAL)
     # The server's own token has no ``token`` record, and pages show no user name for it.

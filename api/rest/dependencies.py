@@ -11,9 +11,8 @@ from api.http.errors import validation_error
 from api.security import auth
 from keepstep.schemas import FieldProblem
 from orchestrator.bootstrap import ControlPlane
-from orchestrator.health import ServerHealth
 from orchestrator.jobs.spec.errors import MAX_PROBLEMS
-from orchestrator.use_cases import UseCases
+from orchestrator.use_cases import ServerHealth, UseCases
 
 
 # Async, because FastAPI runs other dependencies in a thread.

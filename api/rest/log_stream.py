@@ -4,6 +4,9 @@ An attempt is one placement of the job on nodes, and a generation is one start o
 Each rank has a log per generation, which rotates through several files (its parts). A cursor says
 how far a stream has got.
 
+KeepStep's own lines are called notes. They say why the job waits, fails, recovers, moves and ends.
+A note is one of the job's events. Notes keep the order of their ids, so a cursor needs only one id.
+
 - Each rank's output is sent once and in order, as a terminal would show it. Invalid UTF-8 becomes
   U+FFFD.
 - Within a generation, the lines of the ranks are merged by time. Lines that are stored later follow
@@ -23,7 +26,8 @@ import math
 import re
 import time
 from bisect import bisect_right
-from collections.abc import AsyncGenerator, Generator, Iterator
+from collections import deque
+from collections.abc import AsyncGenerator, Collection, Generator, Iterator
 from dataclasses import dataclass, field, replace
 from itertools import accumulate, chain
 from operator import attrgetter
@@ -32,12 +36,12 @@ from typing import NamedTuple
 from fastapi.concurrency import run_in_threadpool
 
 from api.http import threads
+from api.http.formats import format_log_time, format_utc
 from api.http.streaming import ALIVE_S, KEEPALIVE_COMMENT, format_sse_event
-from api.http.timestamps import format_log_time, format_utc
-from api.rest.log_story import LAST, JobStory, describe_victims, precedes
-from api.rest.serializers.jobs import describe_protection
-from keepstep.common.formatting.log_lines import NO_TIME, label_line, label_note
-from keepstep.common.validation.invisible_characters import escape_character, is_hidden
+from api.rest.serializers import describe_protection
+from keepstep.common.formatting import NO_TIME, label_line, label_note
+from keepstep.common.validation import escape_character, is_hidden
+from keepstep.protocol.reasons import CONTROL, EventReason
 from orchestrator.jobs.model.entities import Job, JobEvent
 from orchestrator.storage.logs import (
     LONGEST_LINE,
@@ -53,7 +57,74 @@ from orchestrator.storage.logs import (
     read_log,
     split_lines,
 )
-from workers.logs.progress_bars import render_line
+from orchestrator.use_cases import UseCases
+from workers.logs.parsing import render_line
+
+LAST = 10**18 - 1  # id and generation of the note about the job's end
+
+
+class JobStory:
+    """A job, and the notes that one stream has yet to send.
+
+    ``generation``: only the notes of this one. ``failures``: the first of each generation, also if
+    it was sent.
+    """
+
+    def __init__(self, use_cases: UseCases, job: Job, generation: int | None) -> None:
+        self._use_cases = use_cases
+        self._generation = generation
+        self._newest_id = 0
+        self.job = job
+        self.unsent: deque[JobEvent] = deque()
+        self.failures: dict[int | None, JobEvent] = {}
+
+    def reload(self) -> None:
+        """Read the job and its new notes. Don't call it again once the job has ended."""
+        # Read the job first. Then we have all events that have led to its state.
+        self.job = self._use_cases.jobs.job(self.job.id)
+        notes = self._use_cases.queries.log_events(self.job.id, self._newest_id)
+        for note in notes:
+            self._newest_id = note.id or 0
+            if note.reason == EventReason.FAILURE:
+                self.failures.setdefault(note.generation, note)
+        if self.job.state.final:
+            notes.append(_describe_end(self.job))
+        self.unsent += (note for note in notes if self._generation in (None, note.generation))
+
+    def take_through(self, note_id: int | None) -> Iterator[JobEvent]:
+        """Yield the unsent notes up to this one, and count them as sent."""
+        while self.unsent and (self.unsent[0].id or 0) <= (note_id or 0):
+            yield self.unsent.popleft()
+
+
+def precedes(note: JobEvent, generation: int, at: float) -> bool:
+    """Return whether a note belongs before a line that was printed ``at`` these Unix seconds.
+
+    The nodes' clocks may differ, so they decide only within a generation. A failure ends its own.
+    """
+    if note.generation is None:
+        return note.at <= at
+    if note.generation == generation:
+        return note.at <= at and note.reason != EventReason.FAILURE
+    return note.generation < generation
+
+
+def describe_victims(failure: JobEvent, ranks: Collection[int]) -> JobEvent:
+    """Return the note that stands for the errors of the ranks that a failure has taken along."""
+    first = min(ranks)
+    others = f" and {len(ranks) - 1} more" if len(ranks) > 1 else ""
+    message = (
+        f"Rank {first}{others} failed too. Its own log has the error: "
+        f"add `rank={first}` to the URL, or `--rank {first}` to `keepstep logs`."
+    )
+    return replace(failure, message=message, source=CONTROL)
+
+
+def _describe_end(job: Job) -> JobEvent:
+    message = f"{job.state}: {job.message or job.reason}"
+    at = job.ended_at or job.created_at
+    return JobEvent(job.id, at, job.reason, message, job.message_source, generation=LAST, id=LAST)
+
 
 POLL_S = 0.2
 JOB_INTERVAL_S = 1.0  # between database queries about the job

@@ -1,30 +1,86 @@
-"""Completes what FastAPI says about the answers in OpenAPI: descriptions of fields, and enums."""
+"""Describes the API: /openapi.json for programs, /docs for browsers.
+
+It adds examples, descriptions of fields, and enums to what FastAPI says. Tests run all examples.
+
+Both paths work without a token, because they reveal nothing secret. API calls from the page need
+the token or a session. The page loads nothing from other hosts.
+"""
 
 from __future__ import annotations
 
 import ast
+import base64
+import hashlib
 import inspect
 import json
 from collections.abc import Iterator
 from functools import cache
+from importlib.resources import files
 from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
+from fastapi import APIRouter, FastAPI, Response
+from fastapi.openapi.utils import get_openapi
+from fastapi.responses import HTMLResponse
+from fastapi.staticfiles import StaticFiles
 from pydantic import TypeAdapter
 from typing_extensions import is_typeddict
 
+from api.http.headers import PATH_PREFIX
 from keepstep import schemas
-from keepstep.protocol.protection import ProtectionLevel
-from keepstep.protocol.report import RankPhase, Source
+from keepstep.protocol.report import ProtectionLevel, RankPhase, Source
 from keepstep.protocol.verification import Verification
-from orchestrator.accounts.model.permissions import UserRole
+from keepstep.schemas import Problem
+from orchestrator.accounts.model import UserRole
 from orchestrator.jobs.model.states import AttemptState, JobState
+from orchestrator.jobs.spec.job_spec import JobSpec
 from orchestrator.nodes.model.node import DesiredNodeState, NodeState
-from orchestrator.nodes.model.repairs import RepairState
+from orchestrator.nodes.model.records import RepairState
 from orchestrator.nodes.rules.advice import NodeStatus
 from workers.contract.health import CheckLevel, CheckStatus, ConditionStatus, HealthAction, Severity
 from workers.contract.messages import FailureClass, Outcome, RankState
+
+SETUP = """\
+API=http://127.0.0.1:8765/api/v1
+AUTH="Authorization: Bearer $(cat ~/.local/state/keepstep/token)"
+cd examples/char_lm && zip -r code.zip ."""
+
+THREE_CALLS = """\
+curl -H "$AUTH" -F spec=@job.yaml -F code=@code.zip "$API/jobs"
+curl -H "$AUTH" -N "$API/jobs/char-lm/logs?follow=true"
+curl -H "$AUTH" -fOJ "$API/jobs/char-lm/files/download?path=outputs/model"
+"""
+
+# By the name of the body's model. /docs would otherwise make up a value for every field.
+BODIES: dict[str, dict[str, Any]] = {
+    "JobSpec": {
+        "name": "hello",
+        "framework": "plain",
+        "command": ["python", "-c", "print('hello')"],
+    },
+    "ChangeRequest": {"set": {"priority": 70}},
+    "CancelRequest": {"grace_s": 30},
+    "RetryRequest": {"step": "latest", "set": {"env.LR": "1e-4"}},
+    "InvitationRequest": {"expires_in_s": 3600},
+    "DrillRequest": {"fault": "kill", "rank": 0},
+    "ExecRequest": {"rank": 0, "command": ["cat"]},
+    "InputRequest": {"data": "aGVsbG8K", "close": True},
+    "NodeRequest": {"reason": "maintenance"},
+    "DrainRequest": {"reason": "driver update", "deadline_s": 600},
+    "UncordonRequest": {"reason": "repaired"},
+    "CheckRequest": {"reason": "repaired", "clear": True},
+    "ProjectRequest": {"quota": 8, "limit": 16},
+    "TargetRequest": {
+        "name": "on-call",
+        "project": "default",
+        "url": "https://hooks.example/keepstep",
+    },
+    "UserRequest": {"name": "ann", "role": "submitter"},
+    "UserChange": {"role": "operator"},
+    "TokenRequest": {"name": "laptop", "user": "ann", "days": 90},
+}
+
 
 ENUMS = (
     AttemptState,
@@ -127,3 +183,95 @@ def _parse_class_bodies(file: str) -> dict[str, list[ast.stmt]]:
         for node in ast.parse(Path(file).read_bytes()).body
         if isinstance(node, ast.ClassDef)
     }
+
+
+SCRIPT = (
+    'SwaggerUIBundle({url: "openapi.json", dom_id: "#page", '
+    "deepLinking: true, validatorUrl: null});"
+)
+POLICY = {
+    "default-src": "'none'",
+    "script-src": (
+        f"'self' 'sha256-{base64.b64encode(hashlib.sha256(SCRIPT.encode()).digest()).decode()}'"
+    ),
+    "style-src": "'self'",
+    "img-src": "'self' data:",
+    "connect-src": "'self'",
+    "base-uri": "'none'",
+    "form-action": "'none'",
+    "frame-ancestors": "'none'",
+}
+HEADERS = {
+    "Content-Security-Policy": "; ".join(f"{kind} {allowed}" for kind, allowed in POLICY.items())
+}
+PAGE = f"""<!doctype html>
+<html lang="en">
+<meta charset="utf-8">
+<meta name="viewport" content="width=device-width, initial-scale=1">
+<title>KeepStep API</title>
+<link rel="icon" href="data:,">
+<link rel="stylesheet" href="docs/swagger-ui.css">
+<div id="page"></div>
+<script src="docs/swagger-ui-bundle.js"></script>
+<script>{SCRIPT}</script>
+</html>
+"""
+
+
+def install_docs(app: FastAPI) -> None:
+    """Add the description to ``app``.
+
+    It covers all routes that exist at the first request for it.
+    """
+    router = APIRouter(include_in_schema=False)
+
+    @cache
+    def document() -> dict[str, Any]:
+        return build_openapi(app)
+
+    @router.get("/openapi.json")
+    def openapi() -> Response:
+        prefix = PATH_PREFIX.get()
+        servers = {"servers": [{"url": prefix}]} if prefix else {}
+        return Response(json.dumps(document() | servers), media_type="application/json")
+
+    @router.get("/docs")
+    async def page() -> HTMLResponse:
+        return HTMLResponse(PAGE, headers=HEADERS)
+
+    app.include_router(router)
+    # The package fastapi_offline ships the files of Swagger UI.
+    app.mount("/docs", StaticFiles(directory=str(files("fastapi_offline") / "static")))
+
+
+def build_openapi(app: FastAPI) -> dict[str, Any]:
+    """Return the OpenAPI document of ``app``.
+
+    This adds what FastAPI cannot see: the token, the errors, and the job spec, which its routes
+    read themselves.
+    """
+    schema = name_enums(
+        get_openapi(
+            title=app.title, version=app.version, description=app.description, routes=app.routes
+        )
+    )
+    components = schema["components"]
+    _, definitions = TypeAdapter.json_schemas(
+        [(model, "validation", TypeAdapter(model)) for model in (JobSpec, Problem)],
+        ref_template="#/components/schemas/{model}",
+    )
+    components["schemas"].update(definitions["$defs"])
+    for name, example in BODIES.items():
+        components["schemas"][name]["examples"] = [example]
+    # These models accept fields that the schema hides, so it must not forbid extra ones.
+    for name in ("JobSpec", "Success"):
+        del components["schemas"][name]["additionalProperties"]
+    # Generators name this type after its model and its title, and "JobSpec" is taken.
+    components["schemas"]["Job"]["properties"]["spec"]["title"] = "Accepted Spec"
+    describe_fields(components["schemas"])
+    describe_defaults(components["schemas"])
+    components["securitySchemes"] = {"token": {"type": "http", "scheme": "bearer"}}
+    schema["security"] = [{"token": []}]
+    for path in ("/healthz", "/readyz"):
+        schema["paths"][path]["get"]["security"] = []
+    return schema

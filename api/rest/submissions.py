@@ -25,20 +25,19 @@ from starlette.datastructures import FormData, UploadFile
 from api.http import body, threads
 from api.http.errors import HttpError, validation_error
 from api.rest.dependencies import InjectedUseCases
-from api.rest.examples import BODIES
+from api.rest.openapi import BODIES
 from keepstep.client.errors import BadInput
 from keepstep.client.submission import job_file
-from keepstep.common.validation.limits import MAX_ENTRIES, MAX_PACKED, MAX_UNPACKED
-from keepstep.common.validation.secret_detection import find_written_secret
+from keepstep.common.secrets import find_written_secret
+from keepstep.common.validation import MAX_ENTRIES, MAX_PACKED, MAX_UNPACKED
 from keepstep.schemas import FieldProblem
-from orchestrator.jobs.rules.submission.default_framework import choose_framework_fields
-from orchestrator.jobs.rules.submission.project_defaults import add_project_defaults
+from orchestrator.jobs.rules.submission import add_project_defaults, choose_framework_fields
 from orchestrator.jobs.spec.errors import InvalidSpecError, list_field_errors
 from orchestrator.jobs.spec.job_spec import JobSpec
 from orchestrator.jobs.spec.value_types import SUBMITTED
-from orchestrator.storage.code_archives import StagedBundle, stage_bundle
+from orchestrator.storage.bundles import StagedBundle, stage_bundle
 from orchestrator.use_cases import UseCases
-from workers.preparation.bundle import open_bundle
+from workers.preparation.working_dir import open_bundle
 
 LIMITS = (
     f"{MAX_PACKED // 1024**2} MiB packed, {MAX_UNPACKED // 1024**2} MiB unpacked, "

@@ -33,11 +33,11 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from api.http import errors
 from api.joining.gate import JoinTokenError, get_join_gate
-from api.joining.messages import PATHS as JOIN_PATHS
-from api.joining.tokens import GET_A_NEW_LINE
-from api.security import credentials, permissions, sessions
-from keepstep.common.validation.limits import REASON_HEADER
-from orchestrator.accounts.model.permissions import AuditRecord
+from api.joining.protocol import GET_A_NEW_LINE
+from api.joining.protocol import PATHS as JOIN_PATHS
+from api.security import credentials, permissions
+from keepstep.common.validation import REASON_HEADER
+from orchestrator.accounts.model import AuditRecord
 from orchestrator.accounts.principal import Principal
 from orchestrator.errors import ForbiddenError, RefusedError, Unavailable
 
@@ -201,7 +201,7 @@ async def _identify(request: Request) -> Principal:
             return principal
     elif principal := await _find_session_user(request):
         # Another site can make a browser send our cookie, so a change must come from our own pages.
-        if request.method in READ_METHODS or sessions.is_same_origin(request.headers):
+        if request.method in READ_METHODS or credentials.is_same_origin(request.headers):
             return principal
         detail = "a session permits changes only from KeepStep's own pages; send the token instead"
         raise _NotIdentifiedError(
@@ -251,7 +251,7 @@ async def _find_session_user(request: Request) -> Principal | None:
     """
     verifier = credentials.get_verifier(request)
     session = verifier.sessions.read(request)
-    request.scope[sessions.CSRF] = session or ""
+    request.scope[credentials.CSRF] = session or ""
     if session and request.scope["path"] == LOGOUT:
         # To sign out, a valid signature suffices. Don't ask whether the session is still active.
         return await verifier.verify_ticket(request, session)

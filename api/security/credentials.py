@@ -1,8 +1,11 @@
-"""Finds the user behind a token, a session or a login link, and records the attempts that fail.
+"""Signs session cookies and login links, and finds the user behind those or a token.
 
-Invariants: the server's own token is compared in constant time, and works without the database;
-users' tokens are looked up for each request, so a revocation counts at once; a wrong token delays
-only its sender.
+Invariants
+- A session survives a restart of the server. Its cookie does not reveal the token, and changing the
+  token ends all sessions.
+- The server's own token is compared in constant time, and works without the database.
+- Users' tokens are looked up for each request, so a revocation counts at once.
+- A wrong token is recorded, and delays only its sender.
 """
 
 from __future__ import annotations
@@ -11,21 +14,134 @@ import asyncio
 import hashlib
 import hmac
 import logging
+import secrets
 from collections import Counter
 from contextlib import suppress
 from typing import cast
 
 from fastapi.concurrency import run_in_threadpool
+from itsdangerous import BadSignature, Signer
+from starlette.datastructures import Headers
 from starlette.requests import Request
+from starlette.types import Scope
 
-from api.security import sessions
-from orchestrator.accounts.model.permissions import AuditRecord
+from orchestrator.accounts.model import AuditRecord
 from orchestrator.accounts.principal import Principal, first_admin
 from orchestrator.accounts.service.users import SECRET
 from orchestrator.bootstrap import ControlPlane
+from orchestrator.clock import WallClock
 from orchestrator.errors import Unavailable
+from orchestrator.jobs.store.sql_store import SqlStore
 
 log = logging.getLogger(__name__)
+
+SESSION_S = 7 * 24 * 3600
+LINK_S = 5 * 60
+CSRF = "keepstep.csrf"  # key in the scope of a request with a session
+
+
+class TicketSigner:
+    """Creates and verifies tickets: random ids with an expiry, signed for one ``purpose``.
+
+    Session cookies and login links are such tickets.
+    """
+
+    def __init__(self, token: str, purpose: str, lifetime_s: int, clock: WallClock) -> None:
+        self._signer = Signer(
+            token, salt=purpose, key_derivation="hmac", digest_method=hashlib.sha256
+        )
+        self._lifetime_s = lifetime_s
+        self._clock = clock
+
+    def create(self, principal: Principal, current: str | None = None) -> str:
+        """Return a ticket for the user, which stops working when the token of their login does.
+
+        The ticket's id is 32 random hex digits, and then the id of that token. ``current``: the id
+        of a ticket to renew. It is kept if it belongs to the same token.
+        """
+        token_id = principal.token.id if principal.token else ""
+        if current and ticket_token_id(current) == token_id:
+            ticket_id = current
+        else:
+            ticket_id = f"{secrets.token_hex(16)}{token_id}"
+        # itsdangerous has timestamps too, but refuses those from a clock that was a second
+        # ahead.
+        expires_at = self._clock.now() + self._lifetime_s
+        return self._signer.sign(f"{ticket_id}.{expires_at:.0f}").decode()
+
+    def read_ticket_id(self, ticket: str) -> str | None:
+        """Return the id of ``ticket``, or None if it is forged or has expired."""
+        try:
+            ticket_id, expires_at = self._signer.unsign(ticket).decode().split(".")
+        except BadSignature:
+            return None
+        return ticket_id if self._clock.now() < int(expires_at) else None
+
+
+class SessionManager(TicketSigner):
+    """Tickets in a cookie. The id of a session is also its CSRF value."""
+
+    def __init__(self, token: str, clock: WallClock, store: SqlStore) -> None:
+        super().__init__(token, "session", SESSION_S, clock)
+        self._store = store
+        # Browsers share cookies between the ports of a host, so each server needs its own name.
+        self.cookie = f"keepstep-{hmac.digest(token.encode(), b'cookie name', 'sha256').hex()[:8]}"
+
+    def read(self, request: Request) -> str | None:
+        """Return the id of the request's session, or None without a valid cookie.
+
+        The session may have signed out.
+        """
+        return self.read_ticket_id(request.cookies.get(self.cookie, ""))
+
+    async def read_active(self, request: Request) -> str | None:
+        """Return the id of the request's session; None if it is invalid or has signed out.
+
+        Raises Unavailable.
+        """
+        session = self.read(request)
+        # Signing out marks the session's ticket as used.
+        if session is None or await run_in_threadpool(self._store.accounts.is_ticket_used, session):
+            return None
+        return session
+
+    async def use_link(self, link_id: str) -> bool:
+        """Use up a login link. Return False if it was used before. Raises Unavailable."""
+        return await run_in_threadpool(self._store.accounts.use_ticket, link_id, self._clock.now())
+
+    async def revoke(self, request: Request) -> None:
+        """End the request's session, for every copy of its cookie. Raises Unavailable."""
+        session = self.read(request)
+        if session:
+            await run_in_threadpool(self._store.accounts.use_ticket, session, self._clock.now())
+
+
+def ticket_token_id(ticket_id: str) -> str:
+    """Return the id of the token behind a ticket; empty for the server's own."""
+    return ticket_id[32:]  # it follows 32 random hex digits
+
+
+def get_csrf_value(scope: Scope) -> str:
+    """Return the CSRF value that forms must carry.
+
+    It is empty with a bearer token, which browsers never send on their own.
+    """
+    return str(scope.get(CSRF, ""))
+
+
+def is_same_origin(headers: Headers) -> bool:
+    """Return whether the browser says that one of our own pages sent the request.
+
+    SameSite would also admit other ports and subdomains.
+    """
+    if "sec-fetch-site" in headers:  # only sent over TLS and to loopback
+        return headers["sec-fetch-site"] == "same-origin"
+    if "origin" not in headers:
+        return False
+    _scheme, _, origin_host = headers["origin"].partition("://")
+    return origin_host == headers.get("host")
+
+
 REFUSE_S = 1.0  # delay of a refusal, which slows down guessing
 # Failed logins get entries of their own: this many per address, and in all, in each window.
 WINDOW_S = 60.0
@@ -37,8 +153,8 @@ class CredentialVerifier:
     """Checks tokens, sessions and login links. The server's own ``token`` signs the last two."""
 
     def __init__(self, token: str, control: ControlPlane) -> None:
-        self.sessions = sessions.SessionManager(token, control.clock, control.store)
-        self.links = sessions.TicketSigner(token, "login link", sessions.LINK_S, control.clock)
+        self.sessions = SessionManager(token, control.clock, control.store)
+        self.links = TicketSigner(token, "login link", LINK_S, control.clock)
         self.users = control.services.users
         self.audit = control.store.audit
         self.clock = control.clock
@@ -60,7 +176,7 @@ class CredentialVerifier:
 
         None: the token that started it has ended. Raises Unavailable.
         """
-        token_id = sessions.ticket_token_id(ticket_id)
+        token_id = ticket_token_id(ticket_id)
         if not token_id:  # the server's own token has started it
             return first_admin(client_address(request))
         return await run_in_threadpool(self.users.by_token_id, token_id)

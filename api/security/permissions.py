@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from starlette.routing import compile_path
 
-from orchestrator.accounts.model.permissions import Permission
+from orchestrator.accounts.model import Permission
 
 VIEW, STOP, RUN, MONITOR, OPERATE, ADMINISTER = Permission
 API = "/api/v1"

@@ -17,7 +17,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.types import ASGIApp, Receive, Scope, Send
 
-from api.http.path_prefix import PATH_PREFIX
+from api.http.headers import PATH_PREFIX
 from api.security.auth import SINGLE_SIGN_ON
 from keepstep.client.transport import CERTIFICATE_VARIABLES
 from orchestrator.errors import Unavailable

@@ -11,30 +11,23 @@ from fastapi import Depends, FastAPI
 
 from api.http import errors
 from api.http.body import BodyMiddleware
-from api.http.path_prefix import PathPrefixMiddleware
-from api.http.security_headers import SecurityHeaders
+from api.http.headers import PathPrefixMiddleware, SecurityHeaders
 from api.joining.gate import JoinGate
 from api.pages import app as pages
-from api.rest import docs, examples
+from api.rest import openapi
 from api.rest.dependencies import refuse_unknown_params
 from api.rest.routes import (
-    audit,
     bundles,
     checkpoints,
     costs,
     files,
-    health,
     history,
     jobs,
-    join,
     live_inspection,
-    login_links,
     logs,
-    metric_history,
-    metrics,
+    monitoring,
     nodes,
     projects,
-    status,
     targets,
     users,
 )
@@ -45,23 +38,20 @@ from orchestrator.bootstrap import ControlPlane
 
 PREFIX = "/api/v1"
 ROUTERS = (
-    status.status_router,
+    monitoring.status_router,
     jobs.router,
     history.router,
     checkpoints.router,
     files.router,
     logs.router,
-    metric_history.router,
     costs.router,
     live_inspection.router,
     nodes.router,
-    join.router,
     bundles.router,
     projects.router,
     targets.router,
     users.router,
-    audit.router,
-    login_links.links_router,
+    users.links_router,
 )
 ABOUT = f"""\
 KeepStep runs training jobs on a cluster and keeps them going when processes, GPUs and nodes fail.
@@ -72,13 +62,13 @@ Name the server and your token, and pack the code. This is the example in KeepSt
 with the defaults of `keepstep up`:
 
 ```
-{examples.SETUP}
+{openapi.SETUP}
 ```
 
 Submit the job, follow its log until it has ended, and download its model as `model.tar`:
 
 ```
-{examples.THREE_CALLS}```
+{openapi.THREE_CALLS}```
 
 ### All calls
 
@@ -119,8 +109,7 @@ def create_app(
     app.state.credentials = CredentialVerifier(token, control)
     app.state.provider = provider
     app.state.join_gate = join_gate
-    app.include_router(health.router)
-    app.include_router(metrics.router)
+    app.include_router(monitoring.router)
     for router in ROUTERS:
         app.include_router(
             router,
@@ -128,8 +117,8 @@ def create_app(
             dependencies=[Depends(refuse_unknown_params)],
             responses=errors.error_responses(422),
         )
-    docs.install_docs(app)
-    app.include_router(join.machine_router)
+    openapi.install_docs(app)
+    app.include_router(nodes.machine_router)
     pages.install_pages(app)
     if provider is not None:
         app.add_middleware(

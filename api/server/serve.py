@@ -31,14 +31,14 @@ from starlette.types import ASGIApp
 from api import server_record
 from api.joining.gate import JoinGate
 from api.security.single_sign_on import OidcProvider
-from api.server import port_guard
+from api.server import port_security
 from api.server.app import create_app
-from api.server.tls import ensure_certificate
+from api.server.port_security import ensure_certificate
 from keepstep.client.errors import SettingsError
 from keepstep.schemas import Invitation
 from orchestrator import bootstrap
 from orchestrator.cluster.processes import embedded_cluster
-from orchestrator.cluster.processes.cluster_network import resolve_host
+from orchestrator.cluster.processes.embedded_cluster import resolve_host
 from orchestrator.settings import ServerSettings, access_token
 from orchestrator.state_folder import prepare_state_dir
 from workers.system.private_files import private_opener
@@ -85,7 +85,7 @@ def serve(
         _log_to_file(settings.state_dir / "server.log")
         # These sockets keep other users off our port. The built-in cluster gets them, and holds
         # them while the server is down.
-        guard_fds = stack.enter_context(port_guard.guard_port(listener))
+        guard_fds = stack.enter_context(port_security.guard_port(listener))
         tls_options = _tls_options(settings)
         if not tls_options:
             _warn_if_open(listener)
@@ -228,7 +228,7 @@ def _reserve_port(settings: ServerSettings) -> Iterator[socket.socket]:
         # Closed connections of a previous server must not keep us from binding.
         _set_port_sharing(listener, shared=True)
         try:
-            port_guard.bind_beside_guards(listener, address)
+            port_security.bind_beside_guards(listener, address)
             # We listen only much later. With sharing on, another user could do so first.
             _set_port_sharing(listener, shared=False)
         except OSError:
@@ -244,7 +244,7 @@ def _listen(listener: socket.socket) -> None:
     _set_port_sharing(listener, shared=True)
     with _explain_listen_errors(*listener.getsockname()[:2]):
         listener.listen()
-        port_guard.refuse_other_listeners(listener)
+        port_security.refuse_other_listeners(listener)
 
 
 @contextmanager

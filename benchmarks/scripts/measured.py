@@ -15,7 +15,7 @@ import torch.distributed as dist
 from steady import steady
 
 from keepstep.common.stopwatch import STOPWATCH
-from keepstep.frameworks.pytorch.monitoring.timing import TimingHooks
+from keepstep.frameworks.pytorch.timing import TimingHooks
 from keepstep.protocol.status_page import StatusPage
 
 BLOCK = 4  # steps between two switches; the first does not count

@@ -3,10 +3,10 @@
 import signal
 import sys
 
-from orchestrator.cluster.processes import node_processes
+from orchestrator.cluster.processes import ray_node
 
 address, cpus = sys.argv[1:]
 options = {"node_ip_address": "127.0.0.1", "object_store_memory": 200 << 20, "dashboard_agent_listen_port": 0}
-node = node_processes.start_ray_node(gcs_address=address, num_cpus=int(cpus), **options)
+node = ray_node.start_ray_node(gcs_address=address, num_cpus=int(cpus), **options)
 print("Ray runtime started", flush=True)
 signal.pause()

@@ -9,7 +9,7 @@ import numpy as np
 import tensorflow as tf
 import tf_keras as keras
 
-from keepstep.common.network.listener_guard import listen_only_at
+from keepstep.common.untrusted_peers import listen_only_at
 from keepstep.data import Batches
 
 sys.path.insert(0, str(Path(__file__).parents[2] / "examples" / "char_lm" / "with_tensorflow"))

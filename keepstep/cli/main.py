@@ -20,10 +20,9 @@ from typing import Annotated, Any, NoReturn
 import typer
 from typer.core import TyperCommand, TyperGroup, TyperOption
 
+from keepstep.cli import show
 from keepstep.cli.commands import (
     accounts,
-    browser,
-    checkpoints,
     costs,
     files,
     jobs,
@@ -32,12 +31,9 @@ from keepstep.cli.commands import (
     nodes,
     projects,
     run,
-    status,
     study,
-    targets,
     watch,
 )
-from keepstep.cli.output import show, terminal
 from keepstep.client.errors import BadInput, ClientError, StillRunning
 
 SECTIONS = {
@@ -199,7 +195,7 @@ app = typer.Typer(
     context_settings={"help_option_names": ["-h", "--help"]},
 )
 COMMANDS: list[Callable[..., None]] = [
-    status.status,
+    nodes.status,
     jobs.submit,
     jobs.ls,
     jobs.get,
@@ -224,7 +220,7 @@ job = typer.Typer(
 JOB_COMMANDS: list[Callable[..., None]] = [
     jobs.plan,
     jobs.delete,
-    checkpoints.checkpoints,
+    files.checkpoints,
     metrics.metrics,
     files.files,
     live.stacks,
@@ -244,12 +240,12 @@ for command in COMMANDS:
     app.command(command.__name__)(command)
 app.command("run", cls=ProgramCommand)(run.run)
 job.command("exec", cls=ProgramCommand)(live.exec_command)
-app.command("open")(browser.open_pages)
+app.command("open")(accounts.open_pages)
 app.command("port-forward")(live.port_forward)
 for command in JOB_COMMANDS:
     job.command()(command)
 job.command("set")(jobs.set_job)
-projects.project.add_typer(targets.target, name="target")
+projects.project.add_typer(projects.target, name="target")
 app.add_typer(job, name="job")
 app.add_typer(nodes.node, name="node")
 app.add_typer(accounts.user, name="user")
@@ -314,7 +310,7 @@ def _main(
 def main() -> None:
     """Run the command line and exit with its code."""
     # Escape control characters in all that we print.
-    terminal.guard_streams()
+    show.guard_streams()
     atexit.register(gc.freeze)  # or Python would scan all modules for garbage when it exits
     # Errors must be JSON even if parsing fails, so look for the option ourselves.
     as_json = "--json" in takewhile(lambda word: word != "--", sys.argv)

@@ -14,9 +14,9 @@ from typing import TYPE_CHECKING, Any
 import yaml
 
 from keepstep.client.errors import BadInput
-from keepstep.client.submission.yaml_text import RestrictedYamlLoader, explain_yaml_error
-from keepstep.common.validation.duplicate_keys import TWICE
-from keepstep.common.validation.env_expansion import escape_dollars
+from keepstep.client.submission.job_file import RestrictedYamlLoader, explain_yaml_error
+from keepstep.common.env_expansion import escape_dollars
+from keepstep.common.field_paths import TWICE
 
 if TYPE_CHECKING:
     from keepstep.schemas import FieldProblem

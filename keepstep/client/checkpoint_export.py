@@ -13,8 +13,7 @@ from pathlib import Path
 from typing import TypedDict
 
 from keepstep.client.errors import BadInput
-from keepstep.snapshot.checkpoints.checkpoint import load
-from keepstep.snapshot.checkpoints.export import make_scratch_folder, resolve_export_path
+from keepstep.snapshot.checkpoints.checkpoint import load, make_scratch_folder, resolve_export_path
 from keepstep.snapshot.checkpoints.local_reader import CheckpointWarning
 from keepstep.state.tree import StateError
 

@@ -21,15 +21,12 @@ from urllib.parse import quote
 from keepstep.client.errors import ApiError, BadInput, ServerDown, StillRunning
 from keepstep.client.execs import ExecHandle
 from keepstep.client.ranking import RankedJob, read_score, sort_by_score
-from keepstep.client.resources.accounts import AccountClient
-from keepstep.client.resources.base import PAGE
-from keepstep.client.resources.nodes import NodeClient
-from keepstep.client.resources.targets import TargetClient
+from keepstep.client.resources import PAGE, AccountClient, NodeClient, TargetClient
 from keepstep.client.transport import StreamEvent
 
 if TYPE_CHECKING:
     from keepstep.client.checkpoint_export import ExportResult
-    from keepstep.client.submission.file_selection import FolderSurvey
+    from keepstep.client.submission.bundle import FolderSurvey
     from keepstep.client.submission.job_file import LoadedJobSpec
     from keepstep.schemas import (
         Attempt,
@@ -114,27 +111,27 @@ class Client(NodeClient, AccountClient, TargetClient):
         suffix such as ".2". After an interruption, call it again: it adds only the missing jobs.
         The argument and the errors are those of ``submit``.
         """
-        from keepstep.client.submission import sweep_jobs
+        from keepstep.client.submission import sweeps
 
         loaded = _read_job(job)
-        sweep_jobs.expand_sweep(loaded.spec)  # refuse a bad sweep before the upload
+        sweeps.expand_sweep(loaded.spec)  # refuse a bad sweep before the upload
         code = self.upload_code(loaded.upload) if loaded.upload else {}
-        specs = sweep_jobs.expand_sweep(loaded.spec | code)
+        specs = sweeps.expand_sweep(loaded.spec | code)
         # Other values can only make a command empty or a spec too large, so check the extremes.
         by_size = sorted(specs, key=lambda spec: len(str(spec)))
         for spec in (by_size[0], by_size[-1], specs[0]):
             chosen = self._server.post("/jobs/plan", spec, idempotent=True)["chosen"]
-        base_name = (loaded.spec.get("name") or chosen["name"])[: sweep_jobs.MAX_NAME]
+        base_name = (loaded.spec.get("name") or chosen["name"])[: sweeps.MAX_NAME]
         name = self._choose_sweep_name(base_name, specs[-1]["labels"])
-        named = (sweep_jobs.name_job(spec, name) for spec in specs)
-        return [self._server.post("/jobs", spec, sweep_jobs.hash_spec(spec)) for spec in named]
+        named = (sweeps.name_job(spec, name) for spec in specs)
+        return [self._server.post("/jobs", spec, sweeps.hash_spec(spec)) for spec in named]
 
     def _choose_sweep_name(self, base_name: str, last_labels: Mapping[str, str]) -> str:
         """Return the first name that is free, or that belongs to this sweep's interrupted submit.
 
         ``last_labels``: those of the sweep's last job.
         """
-        from keepstep.client.submission.sweep_jobs import DIGEST_LABEL, NAME_LABEL, NUMBER_LABEL
+        from keepstep.client.submission.sweeps import DIGEST_LABEL, NAME_LABEL, NUMBER_LABEL
 
         name = base_name
         for suffix in count(2):
@@ -155,7 +152,7 @@ class Client(NodeClient, AccountClient, TargetClient):
         The server stores nothing. Of a sweep, this plans the first job. The argument and the errors
         are those of ``submit``.
         """
-        from keepstep.client.submission.sweep_jobs import expand_sweep
+        from keepstep.client.submission.sweeps import expand_sweep
 
         loaded = _read_job(job)
         if loaded.spec.get("sweep") is not None:
@@ -755,7 +752,7 @@ class Client(NodeClient, AccountClient, TargetClient):
         ``progress`` gets the bytes done and the bytes in all. Call it again to continue after an
         interruption.
         """
-        from keepstep.client.transfer.download import FileDownloader, choose_files
+        from keepstep.client.download import FileDownloader, choose_files
 
         fetched_job = self.get(job)
         job_id = fetched_job["id"]

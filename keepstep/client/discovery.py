@@ -20,7 +20,7 @@ import platformdirs
 
 from keepstep.client.errors import ServerDown, SettingsError
 from keepstep.protocol.node_files import write_atomically
-from keepstep.system.process_stat import read_process_stat
+from keepstep.system.process_tree import read_process_stat
 
 TOKEN_FILE = "token"
 LOGIN_FILE = "login.json"

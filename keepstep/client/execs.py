@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any
 from typing_extensions import Self
 
 from keepstep.client.errors import ClientError, ServerDown
-from keepstep.common.validation.limits import EXEC_LEASE_S
+from keepstep.common.validation import EXEC_LEASE_S
 
 if TYPE_CHECKING:
     from keepstep.client.transport import HttpTransport

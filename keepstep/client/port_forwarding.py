@@ -10,7 +10,7 @@ from contextlib import closing
 
 from keepstep.client.errors import ClientError
 from keepstep.client.execs import CHUNK_BYTES, ExecHandle
-from keepstep.common.network.tunnel import Tunnel
+from keepstep.common.tunnel import Tunnel
 
 # Between polls of a quiet tunnel. The pause doubles, and data from our side ends it at once.
 SHORTEST_PAUSE_S = 0.002

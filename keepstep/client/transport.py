@@ -21,7 +21,7 @@ import httpx
 
 from keepstep.client.discovery import LOOPBACK
 from keepstep.client.errors import ApiError, BadInput, ServerDown, SettingsError
-from keepstep.common.validation.limits import REASON_HEADER
+from keepstep.common.validation import REASON_HEADER
 
 TRIES = 4
 PEM_END = "-----END CERTIFICATE-----"

@@ -13,13 +13,12 @@ import threading
 from dataclasses import asdict
 
 from keepstep.protocol.node_files import NodeFiles, write_atomically
-from keepstep.protocol.protection import ProtectionReport
 from keepstep.protocol.rank_config import RankConfig, read_environment
-from keepstep.protocol.report import RankPhase
+from keepstep.protocol.report import ProtectionReport, RankPhase
 from keepstep.protocol.status_page import StatusPage, StatusView
 
 # Loaded only with PyTorch.
-STEP_COUNTER_MODULE = "keepstep.frameworks.pytorch.monitoring.step_counter"
+STEP_COUNTER_MODULE = "keepstep.frameworks.pytorch.step_counter"
 # Name of the attached state of a stage that comes after a training without snapshots.
 FOLLOWS_STEP_DOWN = "follows_step_down"
 # The kernel's ids of the threads that run a training without snapshots, while the status page shows

@@ -1,7 +1,8 @@
-"""Splits the time of a rank into the parts of ``StepTimes``.
+"""Splits the time of a rank into the parts of ``StepTimes``, and shows its progress between steps.
 
 It runs at every step, so it only reads the clock and adds numbers. Each moment belongs to one part
-at most, and the outermost wins: loading data during an evaluation counts as evaluation.
+at most, and the outermost wins: loading data during an evaluation counts as evaluation. Progress
+goes to the status page, so that a long evaluation does not look like a hang.
 """
 
 from __future__ import annotations
@@ -9,14 +10,45 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterable, Iterator
 from functools import wraps
-from threading import get_ident
+from threading import get_ident, get_native_id
 from time import perf_counter
 from typing import Any, TypeVar
 
-from keepstep.common.progress import PROGRESS
 from keepstep.protocol.report import RankPhase, StepTimes
+from keepstep.protocol.status_page import StatusPage
 
 T = TypeVar("T")
+
+
+class ProgressHeartbeat:
+    """Shows progress between two steps on the status page. Does nothing until ``attach``."""
+
+    def __init__(self) -> None:
+        self._status_page: StatusPage | None = None
+        self._training_thread_id = 0
+
+    def attach(self, status_page: StatusPage | None) -> None:
+        """Use ``status_page`` from now on. Call it in the thread that trains."""
+        self._status_page = status_page
+        self._training_thread_id = get_native_id()
+
+    def show(self) -> None:
+        """Record that the trainer has finished a batch, or a resize has read an old rank."""
+        if self._status_page is not None:
+            self._status_page.progress()
+
+    def batch_wanted(self) -> None:
+        """Record that a batch is requested, if the training thread is the one that asks.
+
+        Other threads and processes do not count, because they may keep loading while it hangs.
+        """
+        if get_native_id() == self._training_thread_id:
+            self.show()
+
+
+PROGRESS = ProgressHeartbeat()  # one for the process, because data loaders do not know the run
+
+
 # These are positions of fields in ``StepTimes``. A "part" below is one of the last five.
 _STEP_COUNT, _TOTAL_SECONDS = range(2)
 DATA_WAIT, COMMUNICATION, CHECKPOINT, BETWEEN_STEPS, COMPILE = range(2, 7)

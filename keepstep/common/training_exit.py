@@ -17,7 +17,7 @@ from importlib import import_module
 
 from keepstep.common import exit_status
 from keepstep.common.protection_reports import open_status_page
-from keepstep.patches.python import EXIT_CODE
+from keepstep.patches.launching import EXIT_CODE
 from keepstep.protocol.node_files import NodeFiles
 from keepstep.protocol.rank_config import read_environment
 from keepstep.protocol.status_page import KILLED, StatusPage, TrainingProcess
@@ -100,4 +100,4 @@ def _record_exit(page: StatusPage, code: int | None = None) -> None:
 
 def _report_error(error: BaseException) -> None:
     # Only a failure needs that module and all that it imports.
-    import_module("keepstep.run.reporting.errors").report_error_below_shell(error)
+    import_module("keepstep.run.errors").report_error_below_shell(error)

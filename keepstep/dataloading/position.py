@@ -1,9 +1,14 @@
-"""Follows the batches of one loader to the training loop, so that a snapshot saves the position of
-training.
+"""Follows a loader's batches to the training loop, so that a snapshot saves the right position.
+
+We know the kinds of loaders by class name, so that we need not import their libraries.
 
 A loader "hands out" a batch when it produces it. A "pass" is one iteration over the loader.
 Training lags behind the loader in two cases that we know of: the script has stated the "depth" of
 its own prefetcher, or ``prefetch`` reads the loader in a thread.
+
+A restart from the last step of an epoch would skip whatever the script does before the next one.
+So ``EpochEndTracker`` delays that snapshot by one step. A failure in between repeats the last
+batch, and everything that follows it.
 """
 
 from __future__ import annotations
@@ -14,11 +19,71 @@ import sys
 import threading
 import weakref
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sized
 from contextlib import suppress
+from functools import cache
 from typing import Any, NamedTuple
 
 from keepstep.common.stopwatch import DATA_WAIT, STOPWATCH
+from keepstep.patches.patch import LibraryPatch
+from keepstep.state.arrays import isinstance_by_name
+
+BATCHES = "keepstep.data.Batches"
+STREAM = "datasets.iterable_dataset.IterableDataset"
+LOADER = "torchdata.stateful_dataloader.stateful_dataloader.StatefulDataLoader"
+DISPATCHER = "accelerate.data_loader.DataLoaderDispatcher"
+ACCELERATE_LOADERS = "accelerate.data_loader.DataLoaderShard", DISPATCHER
+# Attribute; see ``keepstep.data.set_prefetch_depth``.
+STATED_DEPTH_ATTRIBUTE = "keepstep_prefetch_depth"
+
+
+def has_length(loader: Sized) -> bool:
+    """Return whether ``len`` works. The loader of a stream has the method, but may raise."""
+    try:
+        len(loader)
+    except (TypeError, NotImplementedError):
+        return False
+    return True
+
+
+def holds_inexact_stream(owner: Any) -> bool:
+    """Return whether ``owner`` wraps a stream whose own state would lose buffered samples.
+
+    We take any iterable with a ``state_dict`` and a stream in an attribute for such a wrapper.
+    """
+    streams = [
+        value
+        for value in getattr(owner, "__dict__", {}).values()
+        if isinstance_by_name(value, STREAM)
+    ]
+    wraps_stream = streams and hasattr(owner, "state_dict") and hasattr(owner, "__iter__")
+    if not wraps_stream or "torch" not in sys.modules:  # the import below would load torch
+        return False
+    from keepstep.dataloading.streams import has_exact_state
+
+    return not all(map(has_exact_state, streams))
+
+
+def divert_method(
+    patch: LibraryPatch, owner: Any, name: str, handler: Callable[[Any, Any], Any]
+) -> None:
+    """Send calls of a special method of this one object to ``handler(original, owner)``."""
+    # Python looks up special methods on the class.
+    defining_class = next(base for base in type(owner).__mro__ if name in vars(base))
+    _install_diversion(patch, defining_class, name)
+    vars(owner)[f"keepstep{name}"] = handler
+
+
+@cache
+def _install_diversion(patch: LibraryPatch, defining_class: Any, name: str) -> None:
+    original = getattr(defining_class, name)
+
+    def diverted(owner: Any) -> Any:
+        handler = vars(owner).get(f"keepstep{name}")
+        return original(owner) if handler is None else handler(original, owner)
+
+    patch.replace(defining_class, **{name: diverted})
+
 
 REMEMBERED_USED_BATCHES = 16  # a margin, because a thread may move on while a snapshot reads
 THREAD_EXIT_S = 5.0  # how long a loop that ends early waits for the batch that is being read
@@ -254,3 +319,57 @@ def _read_in_thread(batches: Iterable[Any], count: int) -> Iterator[Any]:
             ready.get_nowait()  # the thread may be waiting for room
         if not sys.is_finalizing():
             thread.join(THREAD_EXIT_S)
+
+
+MAX_DELAYED_STEPS = 4  # a limit, because each step may end an epoch of one of several tiny sources
+
+
+class EpochEndTracker:
+    """Notices when a step ends an epoch of a loader that was passed to ``run.restore``."""
+
+    def __init__(self, world_size: int) -> None:
+        self._world_size = world_size
+        self.positions: list[LoaderPosition] = []
+        self._were_inside_epoch: set[LoaderPosition] = set()  # after the previous step
+        self.is_ignored = False
+        self._epoch_ends_in_a_row = 0
+        # Whether to count the epochs of ``Batches.forever`` too, whose loop runs on across epochs.
+        self.includes_endless = False
+
+    def begin(self) -> None:
+        """Note where the loaders are before the first step."""
+        self._were_inside_epoch = self._find_inside_epoch()
+
+    @property
+    def is_now(self) -> bool:
+        """Whether the newest step has ended an epoch, so that its snapshot should be delayed."""
+        return not self.is_ignored and 0 < self._epoch_ends_in_a_row <= MAX_DELAYED_STEPS
+
+    def can_delay(self) -> bool:
+        """Return whether the step that is finishing began or ends inside an epoch.
+
+        Otherwise no step is safer than another.
+        """
+        return bool(self._were_inside_epoch or self._find_inside_epoch())
+
+    def began_with_empty_pass(self) -> bool:
+        return any(position.began_at_end for position in self.positions)
+
+    def step_finished(self) -> None:
+        """Note whether this step has ended an epoch."""
+        inside_epoch = self._find_inside_epoch()
+        # This leaves out a loader that was between epochs before this step too. It is validation
+        # data, or has epochs of one step.
+        ended = self._were_inside_epoch.intersection(self.positions) - inside_epoch
+        self._were_inside_epoch = inside_epoch
+        has_ended_epoch = any(self.includes_endless or not each.is_endless() for each in ended)
+        self._epoch_ends_in_a_row = self._epoch_ends_in_a_row + 1 if has_ended_epoch else 0
+
+    def _find_inside_epoch(self) -> set[LoaderPosition]:
+        # Only the epochs that end at the same step on all ranks count, so that all ranks delay
+        # the same snapshots.
+        return {
+            position
+            for position in self.positions
+            if position.has_common_epoch_ends(self._world_size) and not position.is_between_epochs()
+        }

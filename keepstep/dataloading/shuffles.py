@@ -25,7 +25,7 @@ import numpy as np
 import pyarrow as pa
 from datasets.iterable_dataset import BufferShuffledExamplesIterable
 
-from keepstep.dataloading.checksums import SeekFailed, update_checksum
+from keepstep.dataloading.seek_checks import SeekFailed, update_checksum
 from keepstep.system.xxh3 import Xxh3
 
 _ROUND_COLUMN = "keepstep round"  # a column, only inside the buffer

@@ -11,9 +11,8 @@ from collections.abc import Callable, Mapping
 from numbers import Integral
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from keepstep.dataloading.position import LoaderPosition
-from keepstep.dataloading.sources import STREAM, divert_method, has_length
-from keepstep.patches.data import STATEFUL_LOADER, STREAM_POSITION
+from keepstep.dataloading.position import STREAM, LoaderPosition, divert_method, has_length
+from keepstep.patches.pytorch import STATEFUL_LOADER, STREAM_POSITION
 from keepstep.state.arrays import isinstance_by_name
 from keepstep.state.elastic import copy_tree
 

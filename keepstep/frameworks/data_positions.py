@@ -7,14 +7,16 @@ from contextlib import AbstractContextManager
 from functools import partial
 from typing import Any
 
-from keepstep.dataloading.epoch_ends import EpochEndTracker
-from keepstep.dataloading.position import BatchesPosition, LoaderPosition, find_position
-from keepstep.dataloading.sources import (
+from keepstep.dataloading.position import (
     ACCELERATE_LOADERS,
     BATCHES,
     LOADER,
     STATED_DEPTH_ATTRIBUTE,
     STREAM,
+    BatchesPosition,
+    EpochEndTracker,
+    LoaderPosition,
+    find_position,
     holds_inexact_stream,
 )
 from keepstep.dataloading.stateful_loader import StatefulPosition, follow_stateful_loader
@@ -117,8 +119,7 @@ class DataPositions:
             return BatchesPosition(loader, warn)
         if isinstance_by_name(loader, LOADER):
             return follow_stateful_loader(loader, warn)
-        from keepstep.frameworks.pytorch.loaders.accelerate_loader import PreparedPosition
-        from keepstep.frameworks.pytorch.loaders.replay import DataPosition
+        from keepstep.frameworks.pytorch.loaders.replay import DataPosition, PreparedPosition
 
         return PreparedPosition(
             loader, warn, DataPosition(self._warn, self._device, self._replaying)

@@ -16,8 +16,8 @@ import signal
 from pathlib import Path
 from types import FrameType
 
-from keepstep.system.cgroups import memory_folder
 from keepstep.system.process_tree import read_process_state
+from keepstep.system.resource_limits import memory_folder
 
 # Its handler is libc's _exit, so the signal number becomes the exit code.
 EXIT_SIGNAL = signal.SIGRTMIN + 1

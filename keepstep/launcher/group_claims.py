@@ -15,10 +15,10 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from keepstep.frameworks.site.sitecustomize import RANK_PID_VARIABLE
-from keepstep.patches.launch_tools import GROUP_CLAIMS
+from keepstep.patches.launching import GROUP_CLAIMS
 from keepstep.protocol.rank_config import RankConfig, read_environment
 from keepstep.run.claim import refuse_launcher
-from keepstep.run.stages.records import find_record
+from keepstep.run.stages.caller import find_record
 
 if TYPE_CHECKING:
     from types import ModuleType

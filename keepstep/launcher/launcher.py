@@ -32,8 +32,8 @@ from pathlib import Path
 from typing import NoReturn
 
 from keepstep.frameworks.registry import FRAMEWORKS
+from keepstep.launcher.command.command_line import rank_command
 from keepstep.launcher.command.program import PythonProgram, parse_python
-from keepstep.launcher.command.translation import rank_command
 from keepstep.launcher.preload.cold_start import cold_start_reason
 from keepstep.launcher.preload.launch_settings import apply_launch
 from keepstep.launcher.preload.libraries import (
@@ -42,13 +42,12 @@ from keepstep.launcher.preload.libraries import (
     find_missed_secret,
     preload_libraries,
 )
-from keepstep.launcher.preload.started_device import find_started_device
+from keepstep.launcher.preload.side_effects import find_started_device
 
 # Imported here because it would cost each rank 15 ms.
-from keepstep.launcher.rank_process import reset_signals, run_rank
-from keepstep.launcher.standby import wait_for_order
+from keepstep.launcher.rank_process import reset_signals, run_rank, wait_for_order
 from keepstep.launcher.termination import RankTermination
-from keepstep.patches.python import RUN_MODULE
+from keepstep.patches.launching import RUN_MODULE
 from keepstep.protocol import VERSION, ProtocolVersionError, describe_version_mismatch
 from keepstep.protocol.messages import (
     MESSAGE_BYTES,
@@ -70,8 +69,7 @@ from keepstep.protocol.messages import (
     encode_message,
 )
 from keepstep.protocol.node_files import NodeFiles
-from keepstep.run.reporting.crashes import is_crash
-from keepstep.run.reporting.errors import describe_crash, report_crash, write_error
+from keepstep.run.errors import describe_crash, is_crash, report_crash, write_error
 from keepstep.system.process_tree import (
     adopt_orphans,
     list_children,

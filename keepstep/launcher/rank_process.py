@@ -1,10 +1,15 @@
-"""Turns a forked process into a rank.
+"""Turns a fork of the launcher into a rank, at once or after it has waited as a standby.
 
-It sets up the session, log pipe, environment and status page, then runs the user's command.
-
+A rank gets its session, log pipe, environment and status page, and then runs the user's command.
 User code sees nothing of the launcher except imported modules. A program that would notice those
 runs in a new interpreter (see ``cold_start``). An uncaught exception is written to
 ``error-<rank>.json`` before the process ends.
+
+Page faults take more than half of a fork's time to its first step. A standby has the same memory
+layout as a running rank, so it takes the faults for that rank's pages in advance. This costs tens
+of MB of private memory. It waits for the rank's first step, or it would slow down the rank's start
+and miss many of its pages. It runs no tensor operation, after which libraries refuse new thread
+counts. It holds no pages for the state, which saved little time.
 """
 
 from __future__ import annotations
@@ -15,33 +20,39 @@ import ctypes
 import gc
 import json
 import os
+import re
+import resource
+import select
 import signal
+import socket
 import sys
+import time
+from collections.abc import Mapping
 from pathlib import Path
 
 from keepstep.common.arguments import RESUME_VARIABLE
 from keepstep.frameworks.site import sitecustomize
 from keepstep.frameworks.trials import seed_libraries
-from keepstep.launcher.command.command_line import add_arguments
+from keepstep.launcher.command.command_line import add_arguments, rank_command
 from keepstep.launcher.command.program import PythonProgram, cold_command, parse_python, run_program
-from keepstep.launcher.command.translation import rank_command
 from keepstep.launcher.drills import install_drill_handlers
-from keepstep.launcher.preload.import_order import MODULE_PATH, ImportWatch
+from keepstep.launcher.preload.cold_start import MODULE_PATH, ImportWatch
 from keepstep.launcher.preload.libraries import (
     VARIABLES_READ_BY_IMPORT,
     set_library_ranks,
 )
 from keepstep.launcher.preload.side_effects import ARGV
 from keepstep.patches.patch import repeat_failures
-from keepstep.protocol.messages import LauncherConfig, StartRank
+from keepstep.protocol.messages import MESSAGE_BYTES, LauncherConfig, StartRank, decode_message
 from keepstep.protocol.node_files import NodeFiles
 from keepstep.protocol.notes import leave_note
 from keepstep.protocol.reasons import EventReason
 from keepstep.protocol.report import ErrorReport
 from keepstep.protocol.status_page import StatusPage
 from keepstep.run.claim import has_joined
-from keepstep.run.reporting.errors import FACTS_VARIABLE, report_error, write_error
+from keepstep.run.errors import FACTS_VARIABLE, report_error, write_error
 from keepstep.system.process_tree import list_children
+from keepstep.system.resource_limits import free_memory
 
 CANNOT_START = 125  # exit code of a rank whose own setup failed
 OOM_HANDICAP = 500  # thousandths of the memory that the kernel adds to a rank's own
@@ -249,3 +260,97 @@ def _set_ignored_signals(action: signal.Handlers) -> None:
     """
     for number in (signal.SIGPIPE, signal.SIGXFSZ):
         signal.signal(number, action)
+
+
+FIRST_STEP_S = 60.0  # some scripts report no steps
+FIRST_STEP_POLL_MS = 500
+_PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
+_PAGEMAP_ENTRY_BYTES = 8
+# madvise(2) since Linux 5.14; older kernels refuse, and the faults come later.
+_POPULATE_READ = 22
+_POPULATE_WRITE = 23
+# Private mappings, except the kernel's own such as [stack].
+_MAPPING = re.compile(r"([0-9a-f]+)-([0-9a-f]+) ...p \S+ \S+ \d+ *([^\[].*)?$")
+# Highest byte of an entry in /proc/<pid>/pagemap: 0x80 present, 0x20 file page, 0x01 mapped by this
+# process only.
+_READ_PAGES = re.compile(rb"[\xa0\xa1]+")
+_WRITTEN_PAGES = re.compile(rb"\x81+")
+
+
+def prefault_pages(rank: int) -> None:
+    """Take the page faults for all pages that a rank has used so far.
+
+    ``rank``: the pid of a fork of the same launcher.
+    """
+    madvise = ctypes.CDLL(None).madvise
+    # The rank may have ended.
+    with contextlib.suppress(OSError), open(f"/proc/{rank}/pagemap", "rb", buffering=0) as pagemap:
+        for start, end in _list_private_mappings():
+            pagemap.seek(start // _PAGE_BYTES * _PAGEMAP_ENTRY_BYTES)
+            entries = pagemap.read((end - start) // _PAGE_BYTES * _PAGEMAP_ENTRY_BYTES)
+            # The highest byte of each entry has the page's flags.
+            page_flags = entries[_PAGEMAP_ENTRY_BYTES - 1 :: _PAGEMAP_ENTRY_BYTES]
+            # Find each run of pages that the rank has read or written, and have the kernel fault in
+            # the same addresses here.
+            for pattern, advice in (
+                (_READ_PAGES, _POPULATE_READ),
+                (_WRITTEN_PAGES, _POPULATE_WRITE),
+            ):
+                for run in pattern.finditer(page_flags):
+                    address = start + run.start() * _PAGE_BYTES
+                    size = (run.end() - run.start()) * _PAGE_BYTES
+                    madvise(ctypes.c_void_p(address), ctypes.c_size_t(size), advice)
+
+
+def _list_private_mappings() -> list[tuple[int, int]]:
+    """Return this process's private address ranges: libraries, heaps and malloc's mappings."""
+    with open("/proc/self/maps") as file:
+        matches = [_MAPPING.match(line) for line in file]
+    return [(int(match[1], 16), int(match[2], 16)) for match in matches if match is not None]
+
+
+def wait_for_order(
+    socket_fd: int, shm: Path, ranks: Mapping[int, int]
+) -> tuple[StartRank, int] | None:
+    """Wait until the launcher orders this standby to become a rank. Prefault its pages meanwhile.
+
+    Return the order and the descriptor of the log pipe, or None if the launcher no longer needs
+    this standby. ``ranks`` maps the pid of each running rank to its number.
+    """
+    pid, rank = next(iter(ranks.items()))  # any running rank shows which pages a rank needs
+    with socket.socket(fileno=socket_fd) as link:
+        has_no_order_yet = _await_first_step(link, NodeFiles(shm).status_page(rank))
+        # Each running rank has a standby, and the free memory must be enough for all of them.
+        if has_no_order_yet and _has_free_memory(standbys=len(ranks)):
+            prefault_pages(pid)
+        data, fds, _, _ = socket.recv_fds(link, MESSAGE_BYTES, 1)
+    return (decode_message(data, StartRank), fds[0]) if data else None
+
+
+def _await_first_step(link: socket.socket, status_page: Path) -> bool:
+    """Wait for a running rank's first step, at most FIRST_STEP_S, and return True.
+
+    Return False at once if the launcher sends an order or closes ``link``.
+    """
+    orders = select.poll()
+    orders.register(link, select.POLLIN)
+    deadline = time.monotonic() + FIRST_STEP_S
+    while not _has_stepped(status_page) and time.monotonic() < deadline:
+        if orders.poll(FIRST_STEP_POLL_MS):
+            return False
+    return True
+
+
+def _has_stepped(status_page: Path) -> bool:
+    with (
+        contextlib.suppress(OSError, ValueError),
+        contextlib.closing(StatusPage.open(status_page)) as page,
+    ):
+        return page.step > 0
+    return False
+
+
+def _has_free_memory(standbys: int) -> bool:
+    """Whether memory suffices even if each standby copies all that it shares with the launcher."""
+    shared_bytes = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024
+    return free_memory() > standbys * shared_bytes

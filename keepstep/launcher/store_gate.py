@@ -22,7 +22,7 @@ import threading
 from functools import partial
 from pathlib import Path
 
-from keepstep.common.network.untrusted_peers import describe_untrusted_peer, report_untrusted_peer
+from keepstep.common.untrusted_peers import describe_untrusted_peer, report_untrusted_peer
 from keepstep.protocol.messages import OpenStore
 from keepstep.protocol.notes import leave_note
 from keepstep.protocol.peer_address import address_family

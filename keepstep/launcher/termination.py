@@ -15,8 +15,12 @@ import signal
 from collections.abc import Collection, Container, Iterable, Mapping
 from dataclasses import dataclass, field
 
-from keepstep.system.process_stat import read_process_stat
-from keepstep.system.process_tree import list_descendants, read_process_state, send_signal
+from keepstep.system.process_tree import (
+    list_descendants,
+    read_process_stat,
+    read_process_state,
+    send_signal,
+)
 
 SHELLS = ("sh", "bash", "dash", "ash", "zsh", "ksh", "mksh", "fish", "busybox")
 # A process that reads from a pipe gets a second to end by itself after the last writer has ended.

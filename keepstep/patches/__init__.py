@@ -2,7 +2,7 @@
 uses there.
 
 ``patch`` has the mechanism. Each other module is a table of ``LibraryPatch`` constants for one
-library, and imports no framework.
+family of libraries, and imports no framework.
 """
 
 from importlib import import_module

@@ -1,4 +1,6 @@
-"""The patches for PyTorch. Those for the position of its data loaders are in ``data``."""
+"""The patches for PyTorch, for the libraries that load its data, and for DeepSpeed."""
+
+from __future__ import annotations
 
 from keepstep.patches.patch import LibraryPatch
 
@@ -181,4 +183,108 @@ BATCH_SIZES = LibraryPatch(
 )
 FP32_STUDY = LibraryPatch(
     "torch.fp32_study", "turn off autocast in a precision study", {"torch": "autocast.__enter__"}
+)
+
+
+# -- the position in the data: DataLoader, torchdata, accelerate and datasets
+
+SKIP_BATCHES = LibraryPatch(
+    "torch.skip_batches",
+    "start a DataLoader in the middle of an epoch",
+    {"DataLoader": "__iter__ _iterator batch_sampler dataset collate_fn worker_init_fn"},
+)
+WORKER_SEEDS = LibraryPatch(
+    "torch.worker_seeds",
+    "keep persistent loader workers from drawing their seed again after a restart",
+    {"DataLoader": "_get_iterator"},
+)
+STATEFUL_LOADER = LibraryPatch(
+    "torchdata.position",
+    "follow the position of a StatefulDataLoader",
+    {
+        "StatefulDataLoader": (
+            "_get_iterator _iterator _initial_iter_for_state_dict next_iter_state"
+        ),
+        "iterator": "__next__ _num_yielded",
+    },
+)
+PREPARED_LOADER = LibraryPatch(
+    "accelerate.position",
+    "follow the position of a loader from accelerator.prepare",
+    {
+        "DataLoaderAdapter": "base_dataloader skip_batches iteration end_of_dataloader",
+        "DataLoaderDispatcher": "split_batches state.num_processes state.process_index",
+    },
+)
+STREAM_POSITION = LibraryPatch(
+    "datasets.position",
+    "seek in a streaming dataset",
+    {
+        "IterableDataset": (
+            "state_dict _ex_iterable _starting_state_dict _prepare_ex_iterable_for_iteration"
+        )
+    },
+)
+STREAM_SHUFFLE = LibraryPatch(
+    "datasets.shuffle",
+    "seek in the shuffle of a streaming dataset",
+    {
+        "BufferShuffledExamplesIterable": """ex_iterable buffer_size generator shift_rngs
+            shuffle_data_sources shard_data_sources iter_arrow _init_state_dict _state_dict"""
+    },
+)
+CACHE_NAMES = LibraryPatch(
+    "datasets.cache_names",
+    "give each forked rank its own names for cache files",
+    {"datasets/fingerprint.py": "fingerprint_rng"},
+)
+
+
+# -- DeepSpeed
+
+ENGINE_STATE = LibraryPatch(
+    "deepspeed.engine",
+    "save an engine's master weights, loss scale and counters",
+    {
+        "DeepSpeedEngine": """basic_optimizer global_steps global_samples micro_steps skipped_steps
+            dp_world_size has_moe_layers _is_gradient_accumulation_boundary
+            zero_quantized_weights""",
+        # An optimizer of another class is refused.
+        "DeepSpeedZeroOptimizer": "optimizer round_robin_bit16_groups",
+        "DeepSpeedZeroOptimizer_Stage3": """optimizer fp16_groups fp32_partitioned_groups_flat
+            offloaded_states swap_optimizer params_in_nvme_and_cpu""",
+        "BF16_Optimizer": "optimizer bf16_groups",
+        "FP16_Optimizer": "optimizer fp16_groups",
+        "FP16_UnfusedOptimizer": "optimizer fp16_groups",
+        "LossScaler": "cur_scale",
+        "DeepSpeedCPUAdam": "opt_id ds_opt_adam.adam_update",
+        "deepspeed/runtime/engine.py": """torch_autocast_enabled torch_autocast_z0_gradscaler
+            managed_gradient_accumulation _unmanaged_backward_count""",
+        "deepspeed/runtime/fp16/loss_scaler.py": "cur_iter last_overflow_iter cur_hysteresis",
+        "deepspeed/runtime/zero/stage_1_and_2.py": (
+            "round_robin_bit16_offsets torch_autocast_gradscaler offloaded_states"
+        ),
+        "deepspeed/runtime/zero/stage3.py": (
+            "backup_optimizer torch_autocast_gradscaler _z3_optimizer"
+        ),
+        "deepspeed/utils/mixed_precision_linkage.py": "get_full_hp_param",
+    },
+)
+PARTITIONS = LibraryPatch(
+    "deepspeed.partitions",
+    "save the weights of ZeRO 3 without a collective",
+    {
+        "Parameter": (
+            "ds_tensor.final_location ds_shape ds_numel ds_process_group ds_secondary_tensor "
+            "ds_status.name ds_persist partition"
+        ),
+        ("deepspeed/runtime/zero/parameter_offload.py"): (
+            "ZeROOrderedDict _original_parameters _external_params applied_pre_backward_ref_cnt"
+        ),
+    },
+)
+ENGINE_UPDATES = LibraryPatch(
+    "deepspeed.updates",
+    "make an engine's update wait for a snapshot in the background",
+    {"DeepSpeedEngine": "_take_model_step"},
 )

@@ -13,7 +13,7 @@ from dataclasses import asdict, dataclass, field, is_dataclass
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from keepstep.protocol.protection import ProtectionLevel
+from keepstep.protocol.report import ProtectionLevel
 
 
 class BadEnvironment(Exception):
@@ -189,7 +189,7 @@ class _EnvironmentVariable(NamedTuple):
 
 BACKGROUND_VARIABLE = "KEEPSTEP_BACKGROUND_MB"
 BACKGROUND_MB = 32
-RECORDS_VARIABLE = "KEEPSTEP_RECORDS_DIR"  # see ``keepstep.run.stages.records``
+RECORDS_VARIABLE = "KEEPSTEP_RECORDS_DIR"  # see ``keepstep.run.stages.caller``
 ARRAY_VARIABLE = "KEEPSTEP_ARRAY_INDEX"
 # torchrun's variables for this rank as JSON, for a launch tool inside the job's command.
 TORCHRUN_VARIABLE = "KEEPSTEP_TORCHRUN"

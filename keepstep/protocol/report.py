@@ -1,4 +1,11 @@
-"""What a rank reports about itself: plain JSON values, part of the wire format. PURE."""
+"""The values that describe a rank: its phase, times, error, protection and role. PURE.
+
+They are plain JSON values, and part of the wire format.
+
+A rank either trains or serves. A serving rank works for the training ones: it reports no steps,
+saves no state, and never ends on its own. The world size, and all rules about steps, snapshots and
+success, count only the training ranks.
+"""
 
 from __future__ import annotations
 
@@ -79,3 +86,66 @@ class MeasuredSaves:
     snapshot_every: int  # steps
     checkpoint_s: float  # by which one checkpoint delays training
     lost_share: float  # of the training's time, to snapshots and checkpoints
+
+
+class ProtectionLevel(StrEnum):
+    """From where a job goes on after a failure, from worst to best."""
+
+    NONE = "none"
+    OWN_CHECKPOINTS = "own_checkpoints"
+    SNAPSHOTS = "snapshots"
+
+    @property
+    def order(self) -> int:
+        return list(ProtectionLevel).index(self)
+
+    def is_below(self, other: str) -> bool:
+        return self.order < ProtectionLevel(other).order
+
+
+@dataclass(frozen=True)
+class ProtectionReport:
+    """A training's protection level, with its reason and remedy."""
+
+    level: ProtectionLevel
+    reason: str  # a sentence without its period
+    remedy: str = ""  # the one change that would raise the level, in the imperative
+
+    @property
+    def text(self) -> str:
+        return ". ".join(filter(None, (self.reason, self.remedy)))
+
+    def describe_refusal(self, demanded: str) -> str:
+        return (
+            f"restart.min_protection is {demanded}, but the job's protection is {self.level}. "
+            f"{self.text}. Or lower that setting"
+        )
+
+
+ADD_RESUME = (
+    "If the script saves checkpoints, name them in `restart.resume`. "
+    "To get snapshots, call `run.restore` and `run.step`"
+)
+NEVER_RESTORES = ProtectionReport(
+    ProtectionLevel.NONE,
+    "The script trains without `run.restore`, so KeepStep saves no state",
+    ADD_RESUME,
+)
+
+
+@dataclass(frozen=True)
+class RankRole:
+    serves: bool = False
+    holds_state: bool = False  # a serving rank that has the variables
+
+
+ROLES = {
+    "chief": RankRole(),
+    "worker": RankRole(serves=True),
+    "ps": RankRole(serves=True, holds_state=True),
+}
+
+
+def is_serving_role(role: str | None) -> bool:
+    """Return whether a rank with this role serves. Ranks without a role train."""
+    return role is not None and ROLES[role].serves

@@ -21,8 +21,8 @@ from functools import partial
 from types import SimpleNamespace
 from typing import Any, Protocol
 
+from keepstep.common.agreement import RankAgreement
 from keepstep.common.exit_status import failure_callbacks
-from keepstep.common.network.agreement import RankAgreement
 from keepstep.common.protection_reports import (
     FOLLOWS_STEP_DOWN,
     STEP_COUNTER_MODULE,
@@ -32,19 +32,16 @@ from keepstep.common.protection_reports import (
 from keepstep.common.tracker_flush import FLUSHERS, flush_trackers
 from keepstep.common.user_code import adopt_calling_package
 from keepstep.frameworks.base import FrameworkAdapter
-from keepstep.frameworks.versions import find_untested_libraries
+from keepstep.frameworks.registry import find_untested_libraries
 from keepstep.protocol.notes import leave_note
-from keepstep.protocol.protection import NEVER_RESTORES
 from keepstep.protocol.rank_config import RankConfig
 from keepstep.protocol.reasons import EventReason
-from keepstep.protocol.report import RankPhase, Source
+from keepstep.protocol.report import NEVER_RESTORES, RankPhase, Source
 from keepstep.run.agent_link import AgentLink
-from keepstep.run.loop_check import check_loops
-from keepstep.run.observers.unsaved_state import UnsavedStateWatch
+from keepstep.run.script_warnings import UnsavedStateWatch, check_loops
 from keepstep.run.snapshots import SAVE_ERRORS, Snapshotter
-from keepstep.run.stages.caller import StageCaller, find_caller
+from keepstep.run.stages.caller import CONCURRENT, StageCaller, find_caller, has_record
 from keepstep.run.stages.handover import StageOutcome, release_checkpoints
-from keepstep.run.stages.records import CONCURRENT, has_record
 from keepstep.run.stages.sequence import LastSnapshots, Stage, StageSequence
 from keepstep.run.step_plan import SnapshotStatus, StepPlan, plan_step
 from keepstep.run.stop import StopHandler, StopState

@@ -21,12 +21,11 @@ from pathlib import Path
 from typing import NoReturn
 
 from keepstep.protocol.node_files import NodeFiles
-from keepstep.protocol.protection import ProtectionLevel, ProtectionReport
 from keepstep.protocol.rank_config import RankConfig, RankPosition
-from keepstep.protocol.report import ErrorReport
+from keepstep.protocol.report import ErrorReport, ProtectionLevel, ProtectionReport
 from keepstep.protocol.status_page import StatusPage
-from keepstep.run.reporting.errors import write_error
-from keepstep.run.stages.records import CONCURRENT, has_record, leave_record
+from keepstep.run.errors import write_error
+from keepstep.run.stages.caller import CONCURRENT, has_record, leave_record
 from keepstep.system.process_tree import list_descendants
 
 

@@ -15,35 +15,38 @@ from collections.abc import Iterator
 from functools import partial
 from typing import Any
 
-from keepstep.common.network.agreement import LAG_STEPS, RankAgreement
+from keepstep.common.agreement import LAG_STEPS, RankAgreement
 from keepstep.common.protection_reports import publish_protection
-from keepstep.common.save_intervals import FailureRisk, SaveCost
+from keepstep.common.save_intervals import (
+    FailureRisk,
+    RunningSave,
+    SaveCost,
+    SnapshotInterval,
+    is_decision_step,
+)
 from keepstep.common.stopwatch import CHECKPOINT, STOPWATCH
 from keepstep.frameworks.base import FrameworkAdapter
 from keepstep.patches.patch import PatchMismatch
-from keepstep.protocol.protection import ProtectionLevel, ProtectionReport
+from keepstep.protocol.node_files import RoundFiles, RoundVerdict
 from keepstep.protocol.rank_config import RankConfig
 from keepstep.protocol.reasons import EventReason
-from keepstep.protocol.report import MeasuredSaves
-from keepstep.protocol.round_files import RoundFiles, RoundVerdict
-from keepstep.run.agent_link import AgentLink
+from keepstep.protocol.report import MeasuredSaves, ProtectionLevel, ProtectionReport
+from keepstep.run.agent_link import AgentLink, MetricPublisher
 from keepstep.run.background_copy import BackgroundCopier
-from keepstep.run.observers.replica_digests import ReplicaDigester
-from keepstep.run.observers.verifier import ResumeVerifier
-from keepstep.run.reporting.metrics import MetricPublisher
+from keepstep.run.replica_digests import ReplicaDigester
 from keepstep.run.stages.sequence import LastSnapshots
 from keepstep.run.step_plan import Save, SnapshotStatus, StepPlan
 from keepstep.run.training import EXTRA_BATCH, Training
-from keepstep.snapshot.async_copy.mutation_guard import OptimizerTensors
-from keepstep.snapshot.transfer.device_to_host import has_pinned_tensor
+from keepstep.run.verifier import ResumeVerifier
 from keepstep.snapshot.writing.admission import (
     NoRoomForSnapshots,
     describe_shortage,
     no_capacity_error,
     shortage_warning,
 )
-from keepstep.snapshot.writing.draft import SnapshotDraft
-from keepstep.snapshot.writing.interval import RunningSave, SnapshotInterval, is_decision_step
+from keepstep.snapshot.writing.device_to_host import has_pinned_tensor
+from keepstep.snapshot.writing.mutation_guard import OptimizerTensors
+from keepstep.snapshot.writing.slot_file import SnapshotDraft
 from keepstep.snapshot.writing.slot_rule import is_behind
 from keepstep.snapshot.writing.writer import SnapshotWriter
 from keepstep.state.rank_local import RankLocalState

@@ -17,8 +17,7 @@ from keepstep.frameworks.base import FrameworkAdapter
 from keepstep.frameworks.registry import framework_of_strategy, load_adapter_class
 from keepstep.protocol.node_files import NodeFiles
 from keepstep.protocol.rank_config import RankConfig, read_environment
-from keepstep.protocol.report import RankPhase
-from keepstep.protocol.roles import is_serving_role
+from keepstep.protocol.report import RankPhase, is_serving_role
 from keepstep.protocol.status_page import StatusPage
 from keepstep.run.api import Run, warn_about_versions
 from keepstep.run.claim import claim_rank

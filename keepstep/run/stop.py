@@ -9,7 +9,7 @@ from collections.abc import Callable
 from enum import Enum, auto
 from types import FrameType
 
-from keepstep.common.network.agreement import RankAgreement
+from keepstep.common.agreement import RankAgreement
 
 
 class StopState(Enum):

@@ -1,31 +1,40 @@
-"""One training: its parts, its steps, and what a snapshot of it holds."""
+"""One training: its parts, its steps, and what a snapshot of it holds.
+
+Two watches say when the parts are not the state of the last step. ``WindowWatch`` follows gradient
+accumulation, because a snapshot holds no gradients. ``WeightsWatch`` notices if the script loads
+other weights or replaces the model's head.
+"""
 
 from __future__ import annotations
 
+import sys
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from types import MethodType
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from keepstep.frameworks.base import FrameworkAdapter, StepListener
 from keepstep.frameworks.data_positions import PREFETCHING, DataPositions
-from keepstep.protocol.protection import ProtectionReport
 from keepstep.protocol.reasons import EventReason
-from keepstep.protocol.report import RankPhase
+from keepstep.protocol.report import ProtectionReport, RankPhase
 from keepstep.run.agent_link import AgentLink
 from keepstep.run.stages.caller import StageCaller
 from keepstep.run.stages.restore import FIXED_SHARDS, KEEPS_SIZE, find_indivisible_part
 from keepstep.run.stages.sequence import Stage
-from keepstep.run.weights_watch import WeightsWatch
-from keepstep.run.window_watch import WindowWatch
+from keepstep.snapshot.writing.host_copy import host_bytes
 from keepstep.state.in_place import OriginalArrays, iter_leaves
 from keepstep.state.model_files import SOURCES, FolderRelocation, current_folders
 from keepstep.state.parts import is_new_state, refill_container
 from keepstep.state.rank_local import RankLocalState
 from keepstep.state.saved_stages import SOURCE_FOLDERS, SavedStage
 from keepstep.state.tree import SCALARS
+
+if TYPE_CHECKING:
+    import torch
+
 
 CHANGED = (
     "The state has changed since run.restore: {found}. "
@@ -338,3 +347,113 @@ def describe_differences(
 
 def _abbreviate_keys(keys: Sequence[str]) -> str:
     return keys[0] if len(keys) == 1 else f"{keys[0]} and {len(keys) - 1} more"
+
+
+LONGEST_WINDOW = 128  # steps that we expect at most in an accumulation window
+NEVER_CLOSES = (
+    f"The last {LONGEST_WINDOW} calls of run.step came inside an accumulation window: "
+    "an optimizer had gradients that it had not used yet. So none of these steps is saved. "
+    "Call run.step right after the update. "
+    "If an optimizer will not use its gradients, call its zero_grad() before run.step"
+)
+
+
+class WindowWatch:
+    """Counts the ``steps`` of an open accumulation window.
+
+    It also warns about other changes that an engine does not save. ``parts`` is the stage's own
+    dict, which changes in place. ``warn`` takes a key and a text.
+    """
+
+    def __init__(
+        self, framework: FrameworkAdapter, parts: dict[str, Any], warn: Callable[[str, str], None]
+    ) -> None:
+        self._framework = framework
+        self._parts = parts
+        self._warn = warn
+        self.steps = 0
+
+    def step_finished(self) -> None:
+        """Count this step if a window is open, and warn if the window never seems to close.
+
+        Also warn about changes to the weights that a snapshot would miss.
+        """
+        is_open = self._parts and self._framework.is_window_open(self._parts)
+        self.steps = self.steps + 1 if is_open else 0
+        if self.steps == LONGEST_WINDOW:
+            self._warn("window", NEVER_CLOSES)
+        for text in self._framework.lost_changes():
+            self._warn(text, text)
+
+
+SAMPLED_PER_END = 3  # parameters at each end of a model; this runs at every step
+COPIED_VALUES = 16
+
+
+class WeightsWatch:
+    """A ``StepListener`` that notices changes to a torch model after a step.
+
+    It reads the counters that torch keeps of a tensor's changes, and a few values. Those show
+    writes through ``.data``, with which scripts like to copy averaged weights into a model.
+    """
+
+    def __init__(self, parts: Mapping[str, Any]) -> None:
+        module_class = sys.modules["torch"].nn.Module if "torch" in sys.modules else ()
+        self._modules = [part for part in parts.values() if isinstance(part, module_class)]
+        self._sampled_parameters = self._sample_parameters()
+        self.step_finished()
+
+    def step_finished(self) -> None:
+        self._versions = [tensor._version for tensor in self._sampled_parameters]
+        self._values = self._copy_values()
+
+    def changed_since_step(self) -> bool:
+        now = [(id(tensor), tensor._version) for tensor in self._sample_parameters()]
+        after_step = list(zip(map(id, self._sampled_parameters), self._versions, strict=True))
+        values = self._copy_values()
+        if now != after_step or values is None or self._values is None:
+            return now != after_step
+        return _to_bytes(values) != _to_bytes(self._values)
+
+    def _copy_values(self) -> Any:
+        """Return a copy of the first values of one trainable weight, without a wait for its device.
+
+        None if no weight can be read directly: that takes a plain, contiguous parameter whose
+        memory has not been freed.
+        """
+        for tensor in reversed(self._sampled_parameters):
+            is_plain = type(tensor) is sys.modules["torch"].nn.Parameter
+            if is_plain and tensor.requires_grad and tensor.is_contiguous():
+                is_freed = not tensor.untyped_storage().nbytes()
+                with suppress(RuntimeError):  # the script's next kernel reports a broken device
+                    return None if is_freed else _copy_first_values(tensor)
+        return None
+
+    def _sample_parameters(self) -> list[torch.Tensor]:
+        """Return the first and last few parameters of each model, if they have a version counter.
+
+        The counters are read at every step, so we watch only a few.
+        """
+        ends = []
+        for module in self._modules:
+            parameters = list(module.parameters())
+            ends += parameters[:SAMPLED_PER_END] + parameters[-SAMPLED_PER_END:]
+        return [
+            tensor
+            for tensor in ends
+            if not sys.modules["torch"].nn.parameter.is_lazy(tensor) and not tensor.is_inference()
+        ]
+
+
+def _copy_first_values(tensor: torch.Tensor) -> Any:
+    """Return a tensor's first values: as bytes from host memory, or as a clone on its device."""
+    data = host_bytes(tensor)
+    if data:
+        return data[: COPIED_VALUES * tensor.itemsize]
+    return tensor.detach().view(-1)[:COPIED_VALUES].clone()
+
+
+def _to_bytes(values: Any) -> bytes:
+    if isinstance(values, bytes):
+        return values
+    return bytes(values.cpu().view(sys.modules["torch"].uint8).tolist())

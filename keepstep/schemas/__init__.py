@@ -7,9 +7,12 @@ The server uses these types too, and their docstrings become its OpenAPI documen
 from keepstep.schemas.accounts import (
     AuditEntry,
     ChangedUser,
+    NewTarget,
     NewToken,
     NewUser,
     Project,
+    Target,
+    TargetTest,
     Token,
     User,
     UserRole,
@@ -25,6 +28,7 @@ from keepstep.schemas.costs import (
     UsageReport,
     Verdict,
 )
+from keepstep.schemas.formats import FieldProblem, Problem
 from keepstep.schemas.history import (
     Checkpoint,
     File,
@@ -41,6 +45,9 @@ from keepstep.schemas.jobs import (
     CheckpointProgress,
     Drill,
     Event,
+    Exec,
+    ExecInput,
+    ExecOutput,
     FailureClass,
     GitCommit,
     Job,
@@ -54,9 +61,9 @@ from keepstep.schemas.jobs import (
     RankPhase,
     RankState,
     Rehearsal,
+    Stack,
     StepShares,
 )
-from keepstep.schemas.live import Exec, ExecInput, ExecOutput, Stack
 from keepstep.schemas.nodes import (
     Alarm,
     Check,
@@ -67,17 +74,17 @@ from keepstep.schemas.nodes import (
     Condition,
     Cordon,
     DesiredNodeState,
+    GpuHolder,
     GpuUsage,
     Invitation,
     Node,
     NodeEvent,
     NodeState,
     NodeStatus,
+    Status,
+    StatusItem,
     Usage,
 )
-from keepstep.schemas.problems import FieldProblem, Problem
-from keepstep.schemas.status import GpuHolder, Status, StatusItem
-from keepstep.schemas.targets import NewTarget, Target, TargetTest
 
 __all__ = [
     "AffectedJobs",

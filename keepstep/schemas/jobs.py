@@ -1,8 +1,8 @@
-"""Answers about jobs and their events, attempts and ranks."""
+"""Answers about jobs: their events, attempts and ranks, and stacks, execs and drills in them."""
 
 from __future__ import annotations
 
-from typing import Any, Literal
+from typing import Any, Literal, get_args
 
 from typing_extensions import TypedDict
 
@@ -370,3 +370,42 @@ class Drill(TypedDict):
     """What the drill did."""
 
     message: str
+
+
+class Stack(TypedDict):
+    """What some ranks do now."""
+
+    ranks: list[int]
+    text: str
+    """The Python stacks of their threads and child processes, innermost call first, or why there
+    are none.
+    """
+
+
+class Exec(TypedDict):
+    """A command beside a rank."""
+
+    id: str
+    job_id: str
+
+
+class ExecInput(TypedDict):
+    """How far a command has got with its input."""
+
+    accepted: int
+    """Bytes since its start."""
+
+
+class ExecOutput(TypedDict):
+    """A piece of a command's output."""
+
+    stdout: str
+    """Base64. With a terminal, all output is here."""
+    stderr: str
+    """Base64."""
+    exit_code: int | None
+    """Null except in the last piece. 128 + N after signal N."""
+
+
+DrillFault = Literal["kill", "stop", "hang", "oom", "exit", "agent", "gpu", "corrupt_checkpoint"]
+FAULTS: tuple[DrillFault, ...] = get_args(DrillFault)

@@ -19,9 +19,9 @@ from itertools import islice
 from typing import Any
 
 from keepstep.state.arrays import inner_tensors, isinstance_by_name
+from keepstep.state.parts import is_named_tuple
 from keepstep.state.rank_local import RankLocalState
 from keepstep.state.saved_arrays import ReadBatch, SavedArray, replace_arrays
-from keepstep.state.sequences import is_named_tuple
 from keepstep.state.tree import MAX_DEPTH, SCALARS, is_torch_tensor
 from keepstep.system.accelerators.torch_build import accelerator_type
 

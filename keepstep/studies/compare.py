@@ -8,18 +8,140 @@ All jobs are priced for equal work, and the lowest total wins. Each job has a le
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
+from typing import Any
 
 from keepstep.client.errors import BadInput
-from keepstep.common.formatting.units import format_number
+from keepstep.common.formatting import format_duration, format_number, format_percent
 from keepstep.frameworks.registry import FRAMEWORKS
-from keepstep.studies import compare_report, equal_work
-from keepstep.studies.equal_work import Candidate, Candidates, EqualWork, RunLength
-from keepstep.studies.findings import Bar, Findings, MedianRange, flatten_ranges, format_figure
-from keepstep.studies.full_run import RunEstimate, estimate_run
-from keepstep.studies.study import HOUR, Options, Spec, Study
-from keepstep.studies.trial import NoAnswerError, Trial
+from keepstep.studies import full_run
+from keepstep.studies.findings import (
+    Bar,
+    Chart,
+    Findings,
+    Line,
+    MedianRange,
+    Table,
+    flatten_ranges,
+    format_figure,
+    thin_out,
+)
+from keepstep.studies.full_run import (
+    Candidate,
+    Candidates,
+    EqualWork,
+    RunEstimate,
+    RunLength,
+    estimate_run,
+)
+from keepstep.studies.study import HOUR, NoAnswerError, Options, Spec, Study, Trial, mean_share
+
+
+def collect_figures(job: Candidate, killed: Trial, run: RunEstimate) -> dict[str, Any]:
+    """Return a job's figures, for the report's tables and its ``data``."""
+    timings = [trial.measure_timing() for trial in job.trials]
+    price_per_s = (run.hourly or 0.0) / HOUR
+    steps_to_target = [distance.steps for distance in job.distances if distance.has_reached]
+    seconds_to_target = None
+    if len(steps_to_target) == len(timings):
+        pairs = zip(timings, steps_to_target, strict=True)
+        seconds_to_target = MedianRange.of(
+            [timing.seconds_for(steps) - timing.end_s for timing, steps in pairs]
+        )
+    return {
+        "name": job.name,
+        "framework": job.spec["framework"],
+        "nodes": job.spec["resources"]["nodes"],
+        "hardware": run.hardware,
+        "price_per_hour": run.hourly,
+        "global_batch": job.batch,
+        "first_step_seconds": MedianRange.of([timing.start_s for timing in timings]),
+        "steps_per_second": MedianRange.of([1 / timing.step_s for timing in timings]),
+        "communication": mean_share(timings, "communication"),
+        "recovery_seconds": killed.kill and killed.kill["recovery_seconds"],
+        "recovery_failed": killed.recovery_failed,
+        "trials_at_target": len(steps_to_target),
+        "steps_to_target": seconds_to_target and MedianRange.of(steps_to_target),
+        "seconds_to_target": seconds_to_target,
+        "cost_to_target": run.cost
+        and seconds_to_target
+        and seconds_to_target.scaled_by(price_per_s),
+        "steps": run.steps,
+        "seconds": run.seconds,
+        "expected_failures": run.failures,
+        "cost_of_nodes": run.cost and run.cost.value - run.lost_s * price_per_s,
+        "cost_of_failures": run.cost and run.lost_s * price_per_s,
+        "cost_of_people": job.labor_cost,
+        "total_cost": run.cost and run.cost.scaled_by(1, plus=job.labor_cost or 0.0),
+    }
+
+
+def build_tables(
+    rows: Sequence[dict[str, Any]], options: Options, format_money: Callable[[float], str]
+) -> list[Table]:
+    """Return the table of the trials, and that of the full run. Each job is one column."""
+
+    def line(
+        label: str, key: str, format_value: Callable[[Any], str], none: str = "-"
+    ) -> list[str]:
+        return [label, *(format_figure(row[key], format_value, none) for row in rows)]
+
+    recoveries = (
+        format_duration(row["recovery_seconds"])
+        or ("failed" if row["recovery_failed"] else "not measured")
+        for row in rows
+    )
+    measured = [
+        line("framework", "framework", str),
+        line("global batch", "global_batch", str, "unknown"),
+        line("time to the first step", "first_step_seconds", format_duration),
+        line("steps per second", "steps_per_second", format_number),
+        line("communication", "communication", format_percent, "not measured"),
+        ["recovery from a kill", *recoveries],
+    ]
+    if options.target:
+        measured += [
+            line(f"steps to {options.target}", "steps_to_target", format_number, "not reached"),
+            line(f"time to {options.target}", "seconds_to_target", format_duration, "not reached"),
+        ]
+    projected = [
+        line("hardware", "hardware", str),
+        line("price per hour", "price_per_hour", format_money),
+        line("steps", "steps", format_number),
+        line("time", "seconds", format_duration),
+        line("expected failures", "expected_failures", _format_failure_count),
+        line("cost of nodes", "cost_of_nodes", format_money),
+        line("cost of failures", "cost_of_failures", format_money),
+        line("cost of people", "cost_of_people", format_money),
+        line("total cost", "total_cost", format_money),
+    ]
+    columns = ["job", *(row["name"] for row in rows)]
+    return [Table("Measured", columns, measured), Table("The full run", columns, projected)]
+
+
+def _format_failure_count(count: float) -> str:
+    return format_number(count) if count >= 0.01 else "below 0.01"
+
+
+def draw_curves(jobs: Candidates, options: Options) -> list[Chart]:
+    """Return the metric of each job's last trial by time and by step, if it has reported any."""
+    by_time = []
+    by_step = []
+    for job in jobs.values():
+        if curve := thin_out(job.trials[-1].curve):
+            offset_s = job.trials[-1].measure_timing().start_s - curve[0].at
+            by_time.append(Line(job.name, [(offset_s + point.at, point.value) for point in curve]))
+            by_step.append(Line(job.name, [(point.step, point.value) for point in curve]))
+    charts = []
+    for name, x, lines in (("time", "seconds since the start", by_time), ("step", "step", by_step)):
+        xs = [point[0] for line in lines for point in line.points]
+        if xs and options.target:
+            lines.append(Line("target", [(min(xs), options.until), (max(xs), options.until)], True))
+        if xs:
+            charts.append(Chart(f"{options.metric} by {name}", x, options.metric, lines))
+    return charts
+
 
 QUESTION = "Which of these jobs should we run?"
 NOISE_SHARE = 0.05  # smaller differences never count
@@ -99,12 +221,9 @@ def conclude(study: Study) -> Findings:
     killed = {key: study.run(_plan_kill(study, key)) for key in jobs}
     ranking = _choose_ranking(study, jobs, killed)
     verdict, message = _write_verdict(study.options, jobs, ranking)
-    rows = [
-        compare_report.collect_figures(job, killed[key], ranking.runs[key])
-        for key, job in jobs.items()
-    ]
+    rows = [collect_figures(job, killed[key], ranking.runs[key]) for key, job in jobs.items()]
     format_money = next(iter(ranking.runs.values())).format_money
-    tables = compare_report.build_tables(rows, study.options, format_money)
+    tables = build_tables(rows, study.options, format_money)
     highest = max(ranking.totals.values()).value
     bars = [
         Bar(
@@ -120,7 +239,7 @@ def conclude(study: Study) -> Findings:
         " ".join([message, *failures]),
         bars=[] if verdict == "unknown" else bars,
         tables=tables[:1] if verdict == "unknown" else tables,
-        charts=compare_report.draw_curves(jobs, study.options),
+        charts=draw_curves(jobs, study.options),
         notes=[*_write_notes(study, jobs, killed, ranking)],
         data={
             "winner": jobs[ranking.leaders[0]].name if verdict == "winner" else None,
@@ -173,7 +292,7 @@ def _run_speed_trials(study: Study) -> tuple[Candidates, list[str]]:
 def _add_trial(job: Candidate, trial: Trial, options: Options) -> Candidate:
     if options.target:
         trial.require_curve(options.metric)
-        distance = equal_work.measure_distance(trial, options.target)
+        distance = full_run.measure_distance(trial, options.target)
         job = replace(job, distances=[*job.distances, distance])
     trial.measure_timing()  # raises if the trial has not measured its speed
     return replace(job, trials=[*job.trials, trial])
@@ -187,7 +306,7 @@ def _require_equal_work(jobs: Candidates, options: Options) -> None:
                 f"{job.name} was at {options.target} from its first values, "
                 "so KeepStep cannot tell how fast it learns. Choose a harder target for --until."
             )
-        if not (job.batch or options.target or equal_work.has_same_batch(jobs, options)):
+        if not (job.batch or options.target or full_run.has_same_batch(jobs, options)):
             raise NoAnswerError(
                 f"KeepStep cannot see the batch size of {job.name}, so it cannot price equal work. "
                 "If all jobs have the same global batch, add --same-batch. "
@@ -206,8 +325,8 @@ def _choose_ranking(study: Study, jobs: Candidates, killed: Mapping[str, Trial])
     length = _find_length(study)
     keys_at_target = [key for key, job in jobs.items() if not job.missed_target]
     if length is None or not keys_at_target:
-        return _rank(study, jobs, killed, equal_work.match_target(jobs, options))
-    samples = equal_work.match_samples(jobs, length, options)
+        return _rank(study, jobs, killed, full_run.match_target(jobs, options))
+    samples = full_run.match_samples(jobs, length, options)
     by_samples = _rank(study, jobs, killed, samples) if samples else None
     if by_samples and options.target is None:
         return by_samples
@@ -216,7 +335,7 @@ def _choose_ranking(study: Study, jobs: Candidates, killed: Mapping[str, Trial])
             raise NoAnswerError(_describe_miss(jobs, options))
         # Progress needs a job that has reached the target, so let such a job set the length.
         length = RunLength(keys_at_target[0], samples.steps[keys_at_target[0]][0])
-    by_progress = _rank(study, jobs, killed, equal_work.match_progress(jobs, length, options))
+    by_progress = _rank(study, jobs, killed, full_run.match_progress(jobs, length, options))
     if by_samples is None or set(by_samples.leaders) != set(by_progress.leaders):
         return by_progress
     other_totals = " and ".join(

@@ -7,11 +7,10 @@ from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass
 from statistics import fmean
 
-from keepstep.common.formatting.units import format_percent
+from keepstep.common.formatting import format_percent
 from keepstep.protocol.reasons import EventReason
 from keepstep.studies.findings import Chart, Findings, Line, Table, format_figure, thin_out
-from keepstep.studies.study import Spec, Study
-from keepstep.studies.trial import WINDOW, NoAnswerError, Trial
+from keepstep.studies.study import WINDOW, NoAnswerError, Spec, Study, Trial
 
 QUESTION = "Is mixed precision safe?"
 FLOOR = 0.1  # of the first mean: near zero, any difference would be large in relative terms

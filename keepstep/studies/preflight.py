@@ -12,7 +12,7 @@ from dataclasses import asdict, dataclass, replace
 from decimal import ROUND_CEILING, Context
 from itertools import pairwise
 
-from keepstep.common.formatting.units import (
+from keepstep.common.formatting import (
     format_decimal_bytes,
     format_duration,
     format_number,
@@ -40,9 +40,8 @@ from keepstep.studies.full_run import (
     describe_method,
     estimate_run,
 )
-from keepstep.studies.study import HOUR, Spec, Study, change_sections
-from keepstep.studies.trial import NoAnswerError, Timing, Trial
-from keepstep.system.free_memory import MARGIN
+from keepstep.studies.study import HOUR, NoAnswerError, Spec, Study, Timing, Trial, change_sections
+from keepstep.system.resource_limits import MARGIN
 
 QUESTION = "Is it ready for a long run?"
 # Shares of a step.

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from keepstep.protocol.reasons import EventReason
 from keepstep.studies.findings import Findings
-from keepstep.studies.study import Spec, Study, change_sections
-from keepstep.studies.trial import Trial
+from keepstep.studies.study import Spec, Study, Trial, change_sections
 
 QUESTION = "Does it resume exactly?"
 FEWEST_STEPS = 3  # two to compare, and one after the kill

@@ -23,13 +23,22 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from keepstep.client.client import FINAL, POLL_S, Client
 from keepstep.client.errors import ApiError, BadInput, ServerDown
 from keepstep.client.submission.job_file import LoadedJobSpec, read_job_file
-from keepstep.common.formatting.units import format_number, format_quantity
+from keepstep.common.formatting import format_number, format_quantity
 from keepstep.protocol.reasons import Reason
-from keepstep.protocol.roles import is_serving_role
+from keepstep.protocol.report import is_serving_role
 from keepstep.studies import compare, precision, preflight, resume, scaling
 from keepstep.studies.findings import Findings, Report
-from keepstep.studies.study import MAX_NAME, Options, Reliability, Spec, StudiedJob, Study
-from keepstep.studies.trial import CurvePoint, NoAnswerError, Trial
+from keepstep.studies.study import (
+    MAX_NAME,
+    CurvePoint,
+    NoAnswerError,
+    Options,
+    Reliability,
+    Spec,
+    StudiedJob,
+    Study,
+    Trial,
+)
 
 if TYPE_CHECKING:
     from keepstep.schemas import Job, Plan

@@ -13,7 +13,7 @@ from statistics import median
 from typing import Any
 
 from keepstep.client.errors import BadInput
-from keepstep.common.formatting.units import (
+from keepstep.common.formatting import (
     format_duration,
     format_money,
     format_number,
@@ -30,8 +30,17 @@ from keepstep.studies.findings import (
     format_figure,
 )
 from keepstep.studies.full_run import NO_LENGTH, RunEstimate, describe_method, estimate_run
-from keepstep.studies.study import HOUR, Spec, Study, change_sections
-from keepstep.studies.trial import PARTS, NoAnswerError, Timing, Trial, mean_share
+from keepstep.studies.study import (
+    HOUR,
+    PARTS,
+    NoAnswerError,
+    Spec,
+    Study,
+    Timing,
+    Trial,
+    change_sections,
+    mean_share,
+)
 
 QUESTION = "How many nodes pay off?"
 GOOD_EFFICIENCY = 0.7  # a larger size must reach this to be recommended

@@ -1,6 +1,6 @@
-"""Read, adopt and end the processes below this one.
+"""Reads the state of processes, and adopts and ends those below this one.
 
-Uses only /proc, because a job's interpreter may lack psutil.
+It uses only /proc, because a job's interpreter may lack psutil.
 """
 
 from __future__ import annotations
@@ -11,8 +11,40 @@ import os
 import signal
 import time
 from collections.abc import Collection
+from typing import NamedTuple
 
-from keepstep.system.process_stat import read_process_stat
+
+class ProcessStat(NamedTuple):
+    """What the kernel reports about a process or a thread."""
+
+    name: bytes
+    state: str  # such as R, S, D, T or Z
+    flags: int  # the kernel's PF_* bits
+    cpu_seconds: float  # user and system time, without children
+    started_at: float  # seconds since the machine started
+
+
+def read_process_stat(pid: int) -> ProcessStat:
+    """Return what the kernel reports about a process. Raises OSError if it is gone."""
+    with open(f"/proc/{pid}/stat", "rb") as file:
+        return parse_process_stat(file.read())
+
+
+def parse_process_stat(line: bytes) -> ProcessStat:
+    """Parse the stat file of a process or a thread. Raises OSError if it is incomplete."""
+    pid_and_name, _, rest = line.rpartition(b")")  # the name may contain spaces and parentheses
+    fields = rest.split()  # index 0 is field 3 in proc_pid_stat(5)
+    if len(fields) < 20:
+        raise ProcessLookupError("its stat file in /proc is incomplete")
+    ticks_per_second = os.sysconf("SC_CLK_TCK")
+    return ProcessStat(
+        name=pid_and_name.partition(b"(")[2],
+        state=fields[0].decode(),
+        flags=int(fields[6]),
+        cpu_seconds=(int(fields[11]) + int(fields[12])) / ticks_per_second,
+        started_at=int(fields[19]) / ticks_per_second,
+    )
+
 
 _PR_SET_CHILD_SUBREAPER = 36
 

@@ -6,7 +6,7 @@ from copy import copy
 from dataclasses import dataclass, field
 from typing import Self
 
-from orchestrator.accounts.model.permissions import (
+from orchestrator.accounts.model import (
     FIRST_ADMIN,
     Permission,
     TokenRecord,

@@ -7,10 +7,9 @@ from typing import Any, Protocol
 
 from orchestrator.jobs.model.entities import GroupView
 from orchestrator.nodes.model.node import Node
-from workers.contract.assignment import Assignment
-from workers.contract.execs import ExecOrder
-from workers.contract.group_spec import GroupSpec
+from workers.contract.group_spec import Assignment, GroupSpec
 from workers.contract.health import CheckLevel, CheckResult, HealthReport, MonitorOrders
+from workers.contract.orders import ExecOrder
 from workers.contract.secrets import Secrets
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from orchestrator.cluster.processes.cluster_record import own_version
 from orchestrator.cluster.session import CONNECT_S, call_with_timeout
 from orchestrator.errors import Unavailable
-from workers.system.node_tasks import start_on_node
+from workers.system.ray_workers import start_on_node
 
 _VERSION_KEY = b"version"  # in Ray's store: of the KeepStep that has made a namespace's actors
 

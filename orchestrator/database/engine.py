@@ -4,12 +4,17 @@
   within half a minute.
 - Only ``open_engine`` creates a SQLite file. If the file disappears later, transactions fail
   instead of using a new, empty database.
+- Only a real write shows that a database accepts writes: reads still work on a full disk and on a
+  standby.
 """
 
 from __future__ import annotations
 
+import logging
+import math
 import sqlite3
 import threading
+import time
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -18,11 +23,14 @@ from typing import Any
 from urllib.parse import quote
 from weakref import WeakKeyDictionary
 
-from sqlalchemy import URL, Connection, Engine, create_engine, event, make_url, text
+from sqlalchemy import URL, Connection, Engine, create_engine, delete, event, insert, make_url, text
 from sqlalchemy.exc import ArgumentError, DBAPIError, OperationalError, TimeoutError
 from sqlalchemy.pool import StaticPool
 
+from orchestrator.database.tables import META
 from orchestrator.errors import Unavailable
+
+_log = logging.getLogger(__name__)
 
 WAIT_S = 10
 _MEANWHILE = "; running jobs continue without it"
@@ -287,3 +295,53 @@ def disable_timeouts(connection: Connection) -> None:
     # The line above has lifted ``TimeoutConnection``'s limit for good. Take the connection out of
     # the pool, so that it closes with this transaction and no other one runs without a limit.
     connection.detach()
+
+
+PROBE_VALID_S = 1.0  # callers need no token, so they must not decide how often we write
+# Needs new pages, as a job does; a small row would still fit into a full file.
+PROBE_BYTES = 16 * 1024
+
+
+class WriteProbe:
+    """Tests whether the database accepts writes."""
+
+    def __init__(self, engine: Engine) -> None:
+        self._engine = engine
+        self._probe_lock = threading.Lock()
+        self._probed_at = -math.inf
+        self._writable = True
+
+    def writable(self) -> bool:
+        """Return the result of the newest probe.
+
+        Make a new one if that is older than PROBE_VALID_S and no other thread is making one.
+        """
+        if time.monotonic() - self._probed_at >= PROBE_VALID_S and self._probe_lock.acquire(
+            blocking=False
+        ):
+            try:
+                self._writable = self._probe()
+                self._probed_at = time.monotonic()
+            finally:
+                self._probe_lock.release()
+        return self._writable
+
+    def _probe(self) -> bool:
+        """Insert a large row and delete it again. Return whether the database accepted that.
+
+        A small row could still fit into the existing pages of a full database.
+        """
+        key = "write_probe"
+        try:
+            with write_transaction(self._engine) as connection:
+                connection.execute(insert(META).values(key=key, value="." * PROBE_BYTES))
+                connection.execute(delete(META).where(META.c.key == key))
+        except Unavailable as error:
+            if self._writable:  # log only the first failure in a row
+                _log.warning(
+                    "the database cannot be written, so jobs can neither be submitted nor "
+                    "managed: %s",
+                    error,
+                )
+            return False
+        return True

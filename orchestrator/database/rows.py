@@ -8,14 +8,15 @@ output never makes a write fail.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping
+import logging
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import asdict, fields, is_dataclass
 from functools import cache, lru_cache
 from typing import Any, TypeVar
 
 from pydantic import TypeAdapter
 from pydantic_core import PydanticSerializationError, from_json, to_json
-from sqlalchemy import Table
+from sqlalchemy import Select, Table, literal, select
 
 from keepstep.protocol.sanitizing import escape_text
 from orchestrator.database.tables import JOBS, STATUS
@@ -26,6 +27,8 @@ from orchestrator.jobs.spec.value_types import STORED
 from workers.contract.messages import Incident, RankReport
 
 T = TypeVar("T")
+_log = logging.getLogger(__name__)
+
 _ADAPTERS: dict[type, TypeAdapter[Any]] = {
     cls: TypeAdapter(cls) for cls in (Job, Attempt, JobEvent, Incident, TrackedCheckpoint)
 }
@@ -133,3 +136,31 @@ def _parse_many_ranks(text: str) -> tuple[RankReport, ...]:
 @lru_cache(maxsize=5000)  # a row is read again after each change, but its spec rarely changes
 def _parse_spec(text: str) -> JobSpec:
     return JobSpec.model_validate_json(text, context=STORED)
+
+
+def select_without(table: Table, **empty: str) -> Select[Any]:
+    """Select whole rows, but with ``empty`` values in place of these large columns."""
+    return select(
+        *(
+            literal(empty[column.name]).label(column.name) if column.name in empty else column
+            for column in table.columns
+        )
+    )
+
+
+def name_columns(table: Table, columns: Sequence[Any]) -> dict[str, Any]:
+    return dict(zip(table.columns.keys(), columns, strict=True))
+
+
+def decode_readable_rows(cls: type[T], table: Table, rows: Sequence[Sequence[Any]]) -> list[T]:
+    """Return the readable rows.
+
+    Unreadable ones are logged and skipped, so that the rest of a list stays visible.
+    """
+    items = []
+    for columns in rows:
+        try:
+            items.append(decode_row(cls, table, name_columns(table, columns)))
+        except UnreadableRecordError as error:
+            _log.exception("%s; lists leave it out", error, extra={"job": error.job_id})
+    return items

@@ -26,7 +26,7 @@ from sqlalchemy import (
     text,
 )
 
-from orchestrator.accounts.model.projects import DEFAULT_PROJECT
+from orchestrator.accounts.model import DEFAULT_PROJECT
 from workers.contract.timesheet import TIMED_BUCKETS, Bucket
 
 METADATA = MetaData(

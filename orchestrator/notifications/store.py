@@ -10,12 +10,15 @@ from pydantic import TypeAdapter
 from pydantic_core import from_json
 from sqlalchemy import Connection, Engine, delete, func, insert, or_, select, update
 
-from keepstep.common.formatting.units import format_names
-from orchestrator.accounts.model.permissions import ALL_PROJECTS
-from orchestrator.accounts.model.projects import DEFAULT_PROJECT
+from keepstep.common.formatting import format_names
+from orchestrator.accounts.model import ALL_PROJECTS, DEFAULT_PROJECT
 from orchestrator.database.engine import read_transaction, write_transaction
-from orchestrator.database.results import name_columns
-from orchestrator.database.rows import decode_columns, encode_row, escape_for_text_column
+from orchestrator.database.rows import (
+    decode_columns,
+    encode_row,
+    escape_for_text_column,
+    name_columns,
+)
 from orchestrator.database.statements import insert_new
 from orchestrator.database.tables import (
     ATTEMPTS,
@@ -26,10 +29,11 @@ from orchestrator.database.tables import (
     TARGETS,
 )
 from orchestrator.errors import RefusedError
-from orchestrator.notifications.rules.messages import AFFECTED_S, Notification
-from orchestrator.notifications.rules.targets import (
+from orchestrator.notifications.rules import (
+    AFFECTED_S,
     MAX_TARGETS,
     SETTING,
+    Notification,
     NotificationTarget,
 )
 

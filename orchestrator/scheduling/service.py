@@ -8,7 +8,7 @@ from dataclasses import replace
 from keepstep.protocol.reasons import Reason
 from orchestrator.accounts.principal import ScopedService
 from orchestrator.clock import WallClock
-from orchestrator.jobs.rules.lifecycle import chains
+from orchestrator.jobs.rules.lifecycle import inactive_jobs
 from orchestrator.jobs.rules.lifecycle.inactive_jobs import is_waiting_for_nodes
 from orchestrator.jobs.rules.lifecycle.stopping import describe_stop, find_cost_stop
 from orchestrator.jobs.service.observer import ClusterObserver
@@ -17,7 +17,7 @@ from orchestrator.jobs.service.validation import SpecValidator
 from orchestrator.jobs.spec.job_spec import JobSpec, split_secret_values
 from orchestrator.jobs.store.sql_store import SqlStore
 from orchestrator.nodes.rules.availability import apply_cordons
-from orchestrator.scheduling.model.outcomes import JobPlacement, WaitExplanation
+from orchestrator.scheduling.model import JobPlacement, WaitExplanation
 from orchestrator.scheduling.rules.explanations import PLANNED_JOB_ID
 from orchestrator.scheduling.rules.queue import decide_queue, with_newest_reports
 
@@ -58,7 +58,9 @@ class JobPlanner(ScopedService):
         job = new_job(PLANNED_JOB_ID, without_secrets, now, project=spec.project)
         # Two things can keep the job out of the queue: jobs that it waits for, and a cost limit.
         if spec.after:
-            job = chains.decide_chained_job(job, self._store.find_awaited_jobs([job]), now).job
+            job = inactive_jobs.decide_chained_job(
+                job, self._store.find_awaited_jobs([job]), now
+            ).job
             if job.awaits:
                 return WaitExplanation(Reason(job.reason), job.message)
         stop = find_cost_stop(job, projects, now)

@@ -6,14 +6,14 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
-from orchestrator.accounts.model.permissions import Permission
+from orchestrator.accounts.model import Permission
 from orchestrator.accounts.principal import ScopedService
 from orchestrator.clock import WallClock
 from orchestrator.jobs.model.entities import Job
 from orchestrator.jobs.model.states import AttemptState, JobState
 from orchestrator.jobs.store.sql_store import SqlStore
 from orchestrator.nodes.service.nodes import NodeService
-from orchestrator.status.rules.report import StatusInput, StatusItem, group_by, sum_up
+from orchestrator.status.rules import StatusInput, StatusItem, group_by, sum_up
 
 
 @dataclass(frozen=True)

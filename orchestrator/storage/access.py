@@ -15,8 +15,8 @@ from contextlib import suppress
 from pathlib import Path
 
 from keepstep.client.errors import SettingsError
-from orchestrator.accounts.rules.isolation import IsolationSupport
-from orchestrator.storage.location_check import MARKERS_FOLDER
+from orchestrator.accounts.rules import IsolationSupport
+from orchestrator.storage.checks import MARKERS_FOLDER
 from workers.storage.folders import local_path
 from workers.system.private_files import (
     WORLD,

@@ -17,9 +17,9 @@ from workers.checkpoint import catalog
 from workers.contract.agent_messages import RestoreRejection
 from workers.contract.messages import CheckpointRecord
 from workers.storage.folders import find_url_problem, local_path, open_folder
-from workers.storage.owner import require_mounted
+from workers.storage.records import require_mounted
 from workers.system.background import BoundedExecutor
-from workers.system.file_rights import FileUser, file_rights_of
+from workers.system.unix_users import FileUser, file_rights_of
 
 READERS = 4
 LISTING_S = 10.0  # the control loop waits for it when jobs end

@@ -17,13 +17,12 @@ from itertools import islice
 
 import xxhash
 
-from keepstep.common.validation.file_paths import is_plain_path
+from keepstep.common.validation import is_plain_path
 from keepstep.state.tree import StateError
 from orchestrator.errors import NotFoundError, RefusedError
 from orchestrator.storage.checkpoints import ArchiveStream
-from workers.files import index, outputs
-from workers.files.script_files import GIT_FOLDER, SCRIPT_TOPS
-from workers.files.tree import MAX_DEPTH, is_below, locate_file, walk_files
+from workers.files import mirror, outputs
+from workers.files.tree import GIT_FOLDER, MAX_DEPTH, SCRIPT_TOPS, is_below, locate_file, walk_files
 from workers.storage.folders import LocalFolder, Untrusted, open_folder
 from workers.system.memory_budget import ListTooLarge, MemoryBudget
 
@@ -127,10 +126,10 @@ class JobFileReader:
 
     def _list_indexed_files(self) -> Iterator[JobFileEntry]:
         """Yield the newest version of each file that the nodes have copied to remote storage."""
-        indexes = index.read_indexes(index.files_folder(self._url), INDEXES_BYTES)
-        for path, version in index.find_newest_versions(indexes).items():
+        indexes = mirror.read_indexes(mirror.files_folder(self._url), INDEXES_BYTES)
+        for path, version in mirror.find_newest_versions(indexes).items():
             if version.data is not None:  # otherwise it is a deletion or a link
-                stored_at = f"{index.FOLDER}/{index.DATA}/{version.data}"
+                stored_at = f"{mirror.FOLDER}/{mirror.DATA}/{version.data}"
                 yield JobFileEntry(path, version.bytes, version.xxh3, stored_at)
 
     def find(self, path: str) -> list[JobFileEntry]:

@@ -23,8 +23,8 @@ from typing import IO, NamedTuple, TypeVar
 from keepstep.frameworks.registry import LOST_PEER_ABORTS
 from workers.contract.names import PREPARATION_LOGS
 from workers.logs.object_store import SMALL_PART_BYTES
-from workers.logs.progress_bars import without_overwritten
-from workers.logs.timestamps import SUFFIX, read_times
+from workers.logs.parsing import without_overwritten
+from workers.logs.parts import SUFFIX, read_times
 from workers.storage.folders import LocalFolder, RemoteFolder, StoredFile, open_folder
 
 # Limits for the logs of a job's preparation.

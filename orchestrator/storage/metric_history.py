@@ -11,7 +11,7 @@ from keepstep.protocol.status_page import MAX_STEP
 from keepstep.schemas import MetricPoint
 from orchestrator.errors import Unavailable
 from workers.metrics.history import JobMetricReader
-from workers.metrics.series import COUNT, MEAN, STEP, TIME, SeriesArray
+from workers.metrics.segment import COUNT, MEAN, STEP, TIME, SeriesArray
 
 CurvesByName = dict[str, list[MetricPoint]]
 POINTS = 500  # per metric, by default

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from keepstep.launcher.preload.started_device import find_started_device
+from keepstep.launcher.preload.side_effects import find_started_device
 from keepstep.system.accelerators.vendors import AMD
 from tests.accelerators.devices import SIMULATED
 from tests.accelerators.forks import TRAINS, add_plugin, run_job

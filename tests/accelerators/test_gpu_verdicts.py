@@ -18,7 +18,7 @@ from keepstep.system.accelerators.vendors import VENDORS
 from tests.workers.make import NOW, PEER_GONE, TRAINS, change_group, ended, error, look, rank, status
 from workers.contract.health import NodeFault
 from workers.contract.messages import FollowUp, Outcome, RankReport
-from workers.logs.fatal_lines import FatalLineBuffer
+from workers.logs.parsing import FatalLineBuffer
 from workers.policy.diagnosis.gpu_faults import MEANINGS
 from workers.policy.diagnosis.verdict import is_secondary_failure, judge_failure
 from workers.policy.machine import decide_group

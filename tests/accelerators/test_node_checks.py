@@ -11,7 +11,7 @@ from tests.accelerators.devices import PROGRAMS, SIMULATED
 from tests.keepstep.warm import Warm
 from workers.health.check_runner import LOOPBACK, CheckRunner, Rendezvous
 from workers.health.config_files import load_config
-from workers.network.tcp_ports import PortBlock
+from workers.system.network import PortBlock
 
 pytestmark = pytest.mark.slow
 

@@ -8,8 +8,8 @@ import pytest
 
 from keepstep.protocol.node_files import NodeFiles
 from keepstep.protocol.status_page import StatusPage
-from keepstep.run.reporting.metric_buffer import HEADER, NAME, VALUE, VALUES_AT
-from keepstep.snapshot.formats.slots import list_snapshots
+from keepstep.run.metric_buffer import HEADER, NAME, VALUE, VALUES_AT
+from keepstep.snapshot.slots import list_snapshots
 from tests.accelerators.devices import PROGRAMS
 from tests.accelerators.waits import check_download, check_steps_do_not_wait, train_in_background
 from tests.keepstep.restored import read_snapshot

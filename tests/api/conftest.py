@@ -25,7 +25,7 @@ from api.security.single_sign_on import OidcProvider
 from api.server.app import create_app
 from api.server.serve import build_uvicorn_config
 from keepstep.cli.main import add_server_commands
-from orchestrator.accounts.service.job_users import JobUsers
+from orchestrator.accounts.service.project_users import JobUsers
 from orchestrator.bootstrap import ControlPlane, assemble_control_plane
 from orchestrator.database.engine import open_engine
 from orchestrator.database.leases import take_lease
@@ -34,8 +34,7 @@ from orchestrator.jobs.model.entities import GroupView
 from orchestrator.jobs.store.sql_store import SqlStore
 from orchestrator.nodes.model.node import Node
 from orchestrator.settings import load_server_settings, secrets_keys
-from workers.contract.assignment import Assignment
-from workers.contract.group_spec import GroupSpec
+from workers.contract.group_spec import Assignment, GroupSpec
 from workers.contract.secrets import Secrets
 from workers.storage.confinement import acting_as_job_users
 from workers.system.clock import SteadyClock

@@ -12,7 +12,7 @@ from orchestrator.jobs.model.actions import JobUpdate
 from orchestrator.jobs.model.entities import JobEvent
 from orchestrator.jobs.model.states import JobState
 from tests.api.conftest import TOKEN, Running
-from workers.logs.timestamps import RECORD
+from workers.logs.parts import RECORD
 
 ENDED = "[keepstep] CANCELLED: on request\n"  # the last line after ``Logs.end``
 

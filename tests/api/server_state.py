@@ -11,7 +11,7 @@ import pytest
 from keepstep.protocol.rank_config import RankPosition
 from keepstep.snapshot.writing.writer import SnapshotWriter
 from orchestrator.costs.rules.prices import Price
-from orchestrator.costs.service.costs import CostService
+from orchestrator.costs.service import CostService
 from orchestrator.jobs.model.actions import JobUpdate
 from tests.api.conftest import Running
 from workers.checkpoint.writer import commit_checkpoint, write_share

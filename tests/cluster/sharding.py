@@ -9,7 +9,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from keepstep.snapshot.formats.slots import WRITING, read_header
+from keepstep.snapshot.slots import WRITING, read_header
 from tests.cluster.conftest import FINAL, Job, Server, wait_for
 
 MOMENT_S = 90  # for a moment to come

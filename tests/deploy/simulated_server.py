@@ -27,7 +27,7 @@ from api.server.app import create_app
 from keepstep.protocol.report import RankPhase
 from orchestrator.bootstrap import assemble_control_plane
 from orchestrator.costs.rules.prices import Price
-from orchestrator.costs.service.costs import CostService
+from orchestrator.costs.service import CostService
 from orchestrator.database.engine import open_engine, write_transaction
 from orchestrator.database.leases import take_lease
 from orchestrator.database.rows import encode_row
@@ -40,8 +40,7 @@ from orchestrator.jobs.store.sql_store import SqlStore
 from orchestrator.nodes.model.node import Node, NodeState
 from orchestrator.nodes.rules.plan import NodePlanInput, plan_nodes
 from tests.orchestrator.nodes.fleet import fault
-from workers.contract.assignment import Assignment
-from workers.contract.group_spec import GroupSpec
+from workers.contract.group_spec import Assignment, GroupSpec
 from workers.contract.health import GpuUsage, HealthReport, Usage
 from workers.contract.messages import (
     FailureClass,

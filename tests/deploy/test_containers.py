@@ -18,7 +18,7 @@ import pytest
 import yaml
 from packaging.requirements import Requirement
 
-from api.rest.routes import health
+from api.rest.routes import monitoring
 from orchestrator.settings import ServerSettings
 
 ROOT = Path(__file__).parents[2]
@@ -92,7 +92,7 @@ def test_compose() -> None:
     assert {name.removeprefix("KEEPSTEP_").lower() for name in KEEPSTEP["environment"]} <= ServerSettings.model_fields.keys()
     assert re.search(rf"http://127.0.0.1:{port}(/\w+)'", KEEPSTEP["healthcheck"]["test"][-1])[1] in {  # type: ignore[index]
         route.path
-        for route in health.router.routes  # type: ignore[attr-defined]
+        for route in monitoring.router.routes  # type: ignore[attr-defined]
     }
     state = re.search(r"KEEPSTEP_STATE_DIR=(\S+)", instructions(build["target"]))
     assert state is not None

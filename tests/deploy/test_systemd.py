@@ -16,21 +16,24 @@ from pathlib import Path
 
 import pytest
 
+from api.cli import systemd, unit_files
 from api.cli.commands.server import DOWN_SIGNAL, choose_exit_code
-from api.cli.service import systemd, units
-from api.cli.service.systemd import PROGRAM
-from api.joining import membership
+from api.cli.systemd import PROGRAM
+from api.joining import join_client
 from orchestrator.cluster.processes.ray_node import MachineOptions
 from tests.cluster.conftest import KEEPSTEP, wait_for
 from tests.cluster.hosts import NEEDS_HOSTS, Hosts, booted
 
-UNITS = {units.SERVER: units.render_server(PROGRAM, ["--nodes=1"], ["mnt.mount"]), units.NODE: units.render_node(PROGRAM, [])}
+UNITS = {
+    unit_files.SERVER: unit_files.render_server(PROGRAM, ["--nodes=1"], ["mnt.mount"]),
+    unit_files.NODE: unit_files.render_node(PROGRAM, []),
+}
 SAFE_ENOUGH = 8.0  # 10: not protected at all
 ODD = " a \"b\" 'c' \\n \\\n$HOME ${HOME} %h `d` # é ;\\"
 # A program for the server's unit. Like the server, it leaves a process running.
 PROGRAM_WITH_CHILD = """
 import json, os, signal, subprocess, sys
-from api.cli.service.systemd import take_notifier
+from api.cli.systemd import take_notifier
 print(sys.argv[1], file=open("/srv/calls", "a"), flush=True)
 if sys.argv[1] == "up":
     notify = take_notifier()
@@ -73,7 +76,7 @@ def test_units_can_lock_memory_and_switch_users_and_outlive_a_process_without_me
 
 
 def test_a_node_has_time_to_drain_while_its_storage_is_mounted() -> None:
-    text = units.render_node(PROGRAM, ["mnt.mount"])
+    text = unit_files.render_node(PROGRAM, ["mnt.mount"])
     assert {"KillMode=mixed", "TimeoutStopSec=infinity", "Restart=always"} <= set(text.splitlines())
     after = " ".join(re.findall(r"^After=(.*)", text, re.M)).split()
     assert {"network-online.target", "remote-fs.target", "mnt.mount"} <= set(after)
@@ -86,14 +89,14 @@ def test_a_stop_runs_down_although_the_server_still_starts(tmp_path: Path) -> No
         assert server.stdout is not None
         server.stdout.readline()
         threading.Thread(target=server.wait).start()  # as systemd does
-        stop = ["sh", "-c", units.STOP_SCRIPT, "sh", *PROGRAM, "down", f"--state-dir={tmp_path}"]
+        stop = ["sh", "-c", unit_files.STOP_SCRIPT, "sh", *PROGRAM, "down", f"--state-dir={tmp_path}"]
         assert "nothing is running" in subprocess.check_output(stop, env=os.environ | {"MAINPID": str(server.pid)}, text=True)
 
 
 def test_the_environment_keeps_all_but_the_login() -> None:
     kept = {"AWS_SECRET_ACCESS_KEY": ODD, "CUDA_VISIBLE_DEVICES": "", "HOME": "/root", "https_proxy": "http://a?b=c"}
     dropped = {"SSH_AUTH_SOCK": "/tmp/a", "SUDO_COMMAND": "keepstep join --token secret", "BASH_FUNC_module%%": "() { :; }"}
-    assert units.parse_environment(units.render_environment(kept | dropped)) == kept
+    assert unit_files.parse_environment(unit_files.render_environment(kept | dropped)) == kept
 
 
 @pytest.fixture
@@ -110,8 +113,8 @@ def test_systemd_runs_down_at_a_reboot_but_not_after_a_crash_or_an_exit(hosts: H
         wait_for(calls, lambda: (hosts.shared / "calls").read_text().split() == calls.split())
         wait_for(start, lambda: hosts.run(1, f"systemctl show --value -p {name} keepstep-server").startswith(start))
 
-    text = units.render_server([sys.executable, "-c", PROGRAM_WITH_CHILD], [ODD], [])
-    install = f"from api.cli.service.systemd import install_unit; print(install_unit('keepstep-server', {text!r}, dict(ODD={ODD!r})))"
+    text = unit_files.render_server([sys.executable, "-c", PROGRAM_WITH_CHILD], [ODD], [])
+    install = f"from api.cli.systemd import install_unit; print(install_unit('keepstep-server', {text!r}, dict(ODD={ODD!r})))"
     assert json.loads(bytes.fromhex(hosts.run(1, shlex.join([sys.executable, "-c", install])))) == [ODD, ODD]
     assert hosts.run(1, "stat -c %a /etc/keepstep/keepstep-server.env") == "600\n"
     (child,) = hosts.processes(1, "sleep")
@@ -149,9 +152,9 @@ def test_the_command_says_why_there_is_no_service(hosts: Hosts) -> None:
 @pytest.mark.exhaustive
 def test_a_failed_update_leaves_the_service_as_it_was(hosts: Hosts) -> None:
     def install(program: str, value: str) -> str:
-        text = units.render_server([sys.executable, "-c", program], ["option"], [])
+        text = unit_files.render_server([sys.executable, "-c", program], ["option"], [])
         call = f"install_unit('keepstep-server', {text!r}, dict(ODD={value!r}))"
-        command = shlex.join([sys.executable, "-c", f"from api.cli.service.systemd import install_unit; {call}"])
+        command = shlex.join([sys.executable, "-c", f"from api.cli.systemd import install_unit; {call}"])
         return hosts.run(1, f"systemctl stop keepstep-server || :; {command} 2>&1 || :; cat /etc/keepstep/keepstep-server.env", 180)
 
     install(PROGRAM_WITH_CHILD, "old")
@@ -163,10 +166,10 @@ def test_a_failed_update_leaves_the_service_as_it_was(hosts: Hosts) -> None:
 @pytest.mark.slow
 @pytest.mark.exhaustive
 def test_doctor_on_a_node_opens_the_bucket_with_the_variables_of_its_service(hosts: Hosts) -> None:
-    member = membership.StoredMembership(head="127.0.0.1:1", ray_token="t", storage="s3://bucket", machine=MachineOptions(gpus=0))
-    membership.save_membership(hosts.shared / "node", member)
-    (hosts.shared / "env").write_text(units.render_environment({"KEEPSTEP_STATE_DIR": "/srv/node", "AWS_PROFILE": "of-the-service"}))
-    hosts.run(1, f"install -D /srv/env {units.environment_path(units.NODE)}")
+    member = join_client.StoredMembership(head="127.0.0.1:1", ray_token="t", storage="s3://bucket", machine=MachineOptions(gpus=0))
+    join_client.save_membership(hosts.shared / "node", member)
+    (hosts.shared / "env").write_text(unit_files.render_environment({"KEEPSTEP_STATE_DIR": "/srv/node", "AWS_PROFILE": "of-the-service"}))
+    hosts.run(1, f"install -D /srv/env {unit_files.environment_path(unit_files.NODE)}")
     assert "of-the-service" in hosts.run(1, f"! env -i HOME=/var/root {KEEPSTEP} doctor --json --state-dir /srv/node 2>&1")
 
 
@@ -180,4 +183,4 @@ def test_a_service_gets_no_credentials_that_it_does_not_need(monkeypatch: pytest
     monkeypatch.setattr(systemd, "read_environment", lambda _: installed)
     needed = dict.fromkeys(("KEEPSTEP_TOKEN", "AWS_SECRET_ACCESS_KEY", "PGPASSWORD", "NCCL_DEBUG"), "x")
     shell = installed | needed | {"GITHUB_PAT": "x", "HF_TOKEN": "x"}
-    assert systemd.choose_variables(units.SERVER, shell, print) == installed | needed
+    assert systemd.choose_variables(unit_files.SERVER, shell, print) == installed | needed

@@ -21,10 +21,10 @@ import xxhash
 import keepstep
 from keepstep.integrations.trainers.attribute_tracking import AttributeTracker
 from keepstep.protocol.rank_config import RankPosition
-from keepstep.snapshot.formats.blocks import checksums_size
-from keepstep.snapshot.formats.checkpoint_format import MANIFEST
-from keepstep.snapshot.formats.tar import read_tar_members
-from keepstep.snapshot.reading.reader import open_copies
+from keepstep.snapshot.checkpoint_format import MANIFEST
+from keepstep.snapshot.checkpoints.contents import read_tar_members
+from keepstep.snapshot.layout import checksums_size
+from keepstep.snapshot.reader import open_copies
 from keepstep.snapshot.writing.writer import SnapshotWriter
 from keepstep.state.plain_values import CONTAINERS
 from keepstep.state.saved_arrays import load_tree

@@ -9,7 +9,7 @@ from typing import Any
 
 from pydantic_core import to_jsonable_python
 
-from api.rest.serializers.jobs import serialize_attempt, serialize_checkpoint, serialize_event, serialize_incident, serialize_rank
+from api.rest.serializers import serialize_attempt, serialize_checkpoint, serialize_event, serialize_incident, serialize_rank
 from keepstep.protocol.reasons import Reason
 from keepstep.protocol.report import RankPhase, StepTimes
 from orchestrator.jobs.model.actions import JobUpdate

@@ -10,16 +10,16 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from api.http.timestamps import format_log_time
+from api.http.formats import format_log_time
 from orchestrator.errors import RefusedError
 from orchestrator.storage import logs
 from orchestrator.storage.files import JobFileReader
 from orchestrator.storage.metric_history import MetricHistory
 from tests.fuzz.mutations import input_counts, mutate_bytes, mutate_json, seeded
-from workers.files.index import FileVersion, MirrorIndex
-from workers.logs.timestamps import RECORD
+from workers.files.mirror import FileVersion, MirrorIndex
+from workers.logs.parts import RECORD
 from workers.metrics import segment
-from workers.metrics.series import build_series, coarsen_series
+from workers.metrics.segment import build_series, coarsen_series
 from workers.storage.folders import open_folder
 
 

@@ -14,14 +14,14 @@ from keepstep.protocol.node_files import NodeFiles
 from keepstep.protocol.notes import NOTE_REASONS, read_notes
 from keepstep.protocol.report import RankPhase
 from keepstep.protocol.status_page import _AT_METRICS_SEQUENCE, _AT_RING, _AT_TIMES, StatusPage
-from keepstep.run.reporting.errors import read_error
+from keepstep.run.errors import read_error
 from tests.fuzz.mutations import input_counts, mutate_bytes, mutate_json, seeded
 from tests.workers import make
+from workers.agent.ranks.launcher_client import read_report
 from workers.agent.ranks.rank_reports import StepTimeWindow
 from workers.agent.ranks.watched_rank import WatchedRank
 from workers.contract.messages import GroupReport
 from workers.coordinator.decision_loop import CoordinatorCore
-from workers.launchers.launcher_link import read_report
 from workers.policy.model.states import Training
 
 METRICS = [{"loss": 0.5, "lr": 0.001}, {"loss": 2}]

@@ -12,7 +12,7 @@ from typing import Any
 
 from keepstep.frameworks.registry import find_strategy
 from keepstep.protocol.status_page import StatusPage
-from workers.network.tcp_ports import ReservedPorts
+from workers.system.network import ReservedPorts
 
 PROGRAMS = Path(__file__).parent / "programs"
 CLEAN = {key: value for key, value in os.environ.items() if not key.startswith("KEEPSTEP_")}

@@ -6,12 +6,12 @@ import json
 from pathlib import Path
 from typing import Any
 
-from keepstep.frameworks.plain import PlainAdapter
+from keepstep.frameworks.base import PlainAdapter
 from keepstep.protocol.notes import read_notes
 from keepstep.protocol.rank_config import read_environment
 from keepstep.protocol.status_page import StatusPage
 from keepstep.run.api import Run
-from keepstep.snapshot.formats.slots import SectionKind, iter_headers, list_snapshots
+from keepstep.snapshot.slots import SectionKind, iter_headers, list_snapshots
 from workers.checkpoint.catalog import stage_checkpoint
 from workers.checkpoint.writer import commit_checkpoint, write_share
 

@@ -15,7 +15,7 @@ import numpy as np
 
 from keepstep.protocol.peer_address import PeerAddress
 from keepstep.protocol.rank_config import RankPosition
-from keepstep.snapshot.formats.slots import OWN_ONLY, SectionKind, SlotHeader, copy_path, list_snapshots, read_header, slot_path
+from keepstep.snapshot.slots import OWN_ONLY, SectionKind, SlotHeader, copy_path, list_snapshots, read_header, slot_path
 from keepstep.snapshot.writing.writer import SnapshotWriter
 from tests.keepstep.restored import read_snapshot
 from tests.workers.make import NOW, group, look, spec, status
@@ -26,8 +26,8 @@ from workers.contract.group_spec import GroupSpec
 from workers.policy.model.group import Group
 from workers.policy.model.observation import AgentObservation, GroupObservation
 from workers.policy.model.states import Restoring
-from workers.policy.snapshots.restore_plan import find_state_in_memory, plan_fetches
-from workers.replication.copies import list_copies
+from workers.policy.restore_plan import find_state_in_memory, plan_fetches
+from workers.replication.sources import list_copies
 
 PER_NODE = 2
 GENERATION = 3

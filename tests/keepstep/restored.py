@@ -9,8 +9,8 @@ from pathlib import Path
 from typing import Any
 
 from keepstep.protocol.rank_config import RankPosition
-from keepstep.snapshot.formats.slots import list_snapshots
-from keepstep.snapshot.reading.reader import RestoredState, open_copies, open_snapshot
+from keepstep.snapshot.reader import RestoredState, open_copies, open_snapshot
+from keepstep.snapshot.slots import list_snapshots
 from keepstep.snapshot.writing.writer import SnapshotWriter
 from keepstep.state.saved_arrays import load_tree
 

@@ -10,7 +10,7 @@ import pytest
 import torch
 
 from keepstep.data import Batches
-from keepstep.run.reporting.crashes import is_crash
+from keepstep.run.errors import is_crash
 from keepstep.state.tree import StateError
 
 

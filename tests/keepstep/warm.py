@@ -28,8 +28,8 @@ from keepstep.protocol.messages import (
 )
 from keepstep.protocol.status_page import StatusPage
 from tests.keepstep.group import CLEAN, PROGRAMS, QUIET, lines
-from workers.network.tcp_ports import ReservedPorts
 from workers.preparation.runtime import NODE_RUNTIME
+from workers.system.network import ReservedPorts
 
 
 class Warm:

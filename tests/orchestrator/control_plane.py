@@ -11,26 +11,24 @@ from typing import Any
 from cryptography.fernet import Fernet
 
 from orchestrator.costs.rules.prices import Price
-from orchestrator.costs.service.cost_pass import CostPass
-from orchestrator.costs.service.costs import CostService
+from orchestrator.costs.service import CostPass, CostService
 from orchestrator.database.leases import take_lease
 from orchestrator.database.vault import FernetVault
 from orchestrator.jobs.loop.reconciler import Reconciler
 from orchestrator.jobs.model.entities import Job
-from orchestrator.jobs.service.checkpoint_inventory import InventoryUpdater
 from orchestrator.jobs.service.deletion import DeletionService
-from orchestrator.jobs.service.drills import DrillService
-from orchestrator.jobs.service.inputs import InputChecks
+from orchestrator.jobs.service.inventory import InventoryUpdater
+from orchestrator.jobs.service.live_jobs import DrillService
 from orchestrator.jobs.service.observer import ClusterObserver
 from orchestrator.jobs.service.references import DataReferences
 from orchestrator.jobs.service.secrets import JobSecrets
 from orchestrator.jobs.service.service import JobService
 from orchestrator.jobs.service.submission import SubmissionService
-from orchestrator.jobs.service.validation import SpecValidator
+from orchestrator.jobs.service.validation import InputChecks, SpecValidator
 from orchestrator.jobs.store.sql_store import SqlStore
 from orchestrator.nodes.service.nodes import NodeService
-from orchestrator.notifications.rules.targets import NotificationTarget
-from orchestrator.scheduling.model.workloads import SchedulerConfig
+from orchestrator.notifications.rules import NotificationTarget
+from orchestrator.scheduling.model import SchedulerConfig
 from orchestrator.scheduling.service import JobPlanner
 from orchestrator.storage.bundles import BundleStore
 from orchestrator.storage.checkpoints import StoredCheckpoints

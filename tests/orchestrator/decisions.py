@@ -7,17 +7,16 @@ from typing import Any
 
 from orchestrator.jobs.model.actions import AssignGroup, CreateGroup, JobUpdate, ReconcilerAction, RemoveGroup
 from orchestrator.jobs.model.entities import Attempt, ClusterView, GroupView, Job
-from orchestrator.jobs.model.states import AttemptState
+from orchestrator.jobs.model.states import AttemptState, Stop, StopCause
 from orchestrator.jobs.model.states import AttemptState as A
 from orchestrator.jobs.model.states import JobState as S
-from orchestrator.jobs.model.stops import Stop, StopCause
 from orchestrator.jobs.rules.lifecycle.transitions import decide_job
 from orchestrator.nodes.model.node import Node
-from orchestrator.scheduling.model.resources import CPUS, GPUS, MEMORY
+from orchestrator.scheduling.model import CPUS, GPUS, MEMORY
 from orchestrator.scheduling.rules.pool import NodeCapacity
 from orchestrator.scheduling.rules.queue import decide_queue
 from tests.orchestrator.make import NOW, ROOTS, absent, attempt, job, node, seen
-from workers.contract.assignment import EndOrder
+from workers.contract.group_spec import EndOrder
 from workers.contract.messages import GroupPhase, NodePlace, Outcome
 
 CANCEL = {"stop": Stop(StopCause.CANCEL), "attempt": 1}

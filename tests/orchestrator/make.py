@@ -5,8 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from orchestrator.accounts.principal import first_admin
-from orchestrator.jobs.model.absence import AbsenceKind, GroupAbsence
-from orchestrator.jobs.model.entities import Attempt, GroupPresence, GroupView, Job
+from orchestrator.jobs.model.entities import AbsenceKind, Attempt, GroupAbsence, GroupPresence, GroupView, Job
 from orchestrator.jobs.model.states import AttemptState, JobState
 from orchestrator.jobs.rules.lifecycle.group_spec import StorageLayout
 from orchestrator.jobs.spec.job_spec import JobSpec

@@ -17,22 +17,19 @@ from keepstep.client.errors import SettingsError
 from orchestrator import maintenance
 from orchestrator.backups import back_up_database, restore_database
 from orchestrator.database.engine import read_transaction, write_transaction
-from orchestrator.database.leases import read_cluster, take_lease
+from orchestrator.database.leases import lock_database, read_cluster, take_lease
 from orchestrator.database.rows import encode_json
-from orchestrator.database.server_lock import lock_database
 from orchestrator.database.tables import EVENTS, META, METADATA
 from orchestrator.errors import Unavailable
 from orchestrator.jobs.model.entities import Job
-from orchestrator.jobs.model.states import AttemptState, JobState
-from orchestrator.jobs.model.stops import Stop, StopCause
+from orchestrator.jobs.model.states import AttemptState, JobState, Stop, StopCause
 from orchestrator.jobs.store.sql_store import SqlStore
-from orchestrator.notifications.rules.messages import Notification
-from orchestrator.notifications.rules.targets import NotificationTarget
+from orchestrator.notifications.rules import Notification, NotificationTarget
 from orchestrator.notifications.store import add_notifications
 from orchestrator.settings import ServerSettings
-from orchestrator.storage.location_check import require_home
+from orchestrator.storage.checks import require_home
 from tests.orchestrator.database.values import FENCE, full_step, job_id, new_job, submitted
-from workers.storage.owner import FolderOwner, claim_ownership
+from workers.storage.records import FolderOwner, claim_ownership
 
 
 def settings(folder: Path, url: str | None = None) -> ServerSettings:

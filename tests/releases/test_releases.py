@@ -15,7 +15,7 @@ import keepstep
 from orchestrator import backups, maintenance
 from orchestrator.jobs.store.sql_store import SqlStore
 from orchestrator.settings import ServerSettings
-from orchestrator.storage.location_check import require_home
+from orchestrator.storage.checks import require_home
 from tests.api.conftest import TOKEN, NoCluster, Running, serving
 from tests.orchestrator.database.postgres import PostgresServer, postgres  # noqa: F401, a fixture for here too
 from tests.releases.record import KEY, MIGRATIONS, RELEASES, STATE, checksum

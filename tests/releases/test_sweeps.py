@@ -23,14 +23,14 @@ import sqlalchemy as sa
 from alembic import command
 
 from orchestrator import maintenance
-from orchestrator.costs.model.cost_limits import CostLimit
+from orchestrator.costs.model import CostLimit
 from orchestrator.costs.rules.prices import Price
-from orchestrator.costs.service.costs import CostService
+from orchestrator.costs.service import CostService
 from orchestrator.database.engine import open_engine
 from orchestrator.database.schema import _build_alembic_config, upgrade_schema
 from orchestrator.jobs.model.entities import Job
-from orchestrator.jobs.rules.lifecycle.chains import decide_chained_job
-from orchestrator.jobs.spec.inputs import JobOutput
+from orchestrator.jobs.rules.lifecycle.inactive_jobs import decide_chained_job
+from orchestrator.jobs.spec.environment import JobOutput
 from orchestrator.jobs.store.sql_store import SqlStore
 from orchestrator.settings import ServerSettings
 from tests.api.conftest import NoCluster, serving

@@ -11,10 +11,9 @@ from dataclasses import dataclass, field
 from itertools import zip_longest
 
 from keepstep.protocol.peer_address import PeerAddress
-from keepstep.protocol.replicas import ReplicaDigest
 from keepstep.protocol.report import ErrorReport, RankPhase, Source, StepTimes
-from keepstep.protocol.verification import SketchHeader, StepVerdict, Verification
-from keepstep.snapshot.formats.slots import StoredSnapshot
+from keepstep.protocol.verification import ReplicaDigest, SketchHeader, StepVerdict, Verification
+from keepstep.snapshot.slots import StoredSnapshot
 from tests.simulation.storage import AWAY, Storage
 from workers.contract.agent_messages import (
     AgentStatus,

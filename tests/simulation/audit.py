@@ -5,10 +5,10 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 
-from orchestrator.costs.model.periods import BucketAmounts, add_buckets
+from orchestrator.costs.model import BucketAmounts, add_buckets
 from orchestrator.costs.rules.booking import BILLED_STATES
 from orchestrator.costs.rules.totals import LedgerQuery
-from orchestrator.costs.store.ledger import SqlLedger
+from orchestrator.costs.store import SqlLedger
 from orchestrator.jobs.model.actions import JobUpdate
 from orchestrator.jobs.model.entities import Attempt
 from tests.simulation.checks import Violation

@@ -13,8 +13,7 @@ from keepstep.protocol.reasons import Reason
 from orchestrator.errors import Unavailable
 from orchestrator.jobs.model.actions import JobUpdate
 from orchestrator.jobs.model.entities import Attempt, Job
-from orchestrator.jobs.model.states import ATTEMPT_TRANSITIONS, TRANSITIONS, AttemptState, JobState
-from orchestrator.jobs.model.stops import StopCause
+from orchestrator.jobs.model.states import ATTEMPT_TRANSITIONS, TRANSITIONS, AttemptState, JobState, StopCause
 from orchestrator.jobs.rules.lifecycle.transitions import ABSENCE_MESSAGES
 from tests.simulation.clock import Crash, Dice
 from tests.simulation.storage import Storage

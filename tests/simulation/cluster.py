@@ -11,8 +11,7 @@ from tests.simulation.clock import Crash, Dice, SimClock
 from tests.simulation.group import SimGroup
 from tests.simulation.leftovers import LeftoverMemory
 from tests.simulation.storage import Storage
-from workers.contract.assignment import Assignment
-from workers.contract.group_spec import GroupSpec
+from workers.contract.group_spec import Assignment, GroupSpec
 from workers.contract.health import NodeFault
 from workers.contract.messages import GroupPhase, NodePlace, StaleServer
 from workers.contract.secrets import Secrets

@@ -13,20 +13,18 @@ from typing import TYPE_CHECKING
 from tests.simulation.agents import SimAgent
 from tests.simulation.storage import AWAY
 from workers.contract.agent_messages import AgentStatus, CatalogEntry, OutputsResult
-from workers.contract.assignment import Assignment
-from workers.contract.group_spec import GroupSpec
+from workers.contract.group_spec import Assignment, GroupSpec
 from workers.contract.messages import GroupReport, SaveProgress
 from workers.coordinator.agents import TAKE_OVER_S
 from workers.coordinator.decision_loop import CoordinatorCore, begin_term
-from workers.policy.checkpoints.checkpointing import committing_generation
-from workers.policy.membership.lost_nodes import RANKS_END_S
-from workers.policy.membership.parity_groups import covered_members
+from workers.coordinator.peer_addresses import covered_members
+from workers.policy.checkpointing import committing_generation
+from workers.policy.lost_nodes import RANKS_END_S
 from workers.policy.model import actions as orders
-from workers.policy.model import checkpoint_actions as tasks
+from workers.policy.model.group import SavedGroup
 from workers.policy.model.group_phase import describe_phase
 from workers.policy.model.observation import AgentObservation, GroupObservation, HealthReading, NodeShutdown
-from workers.policy.model.saved_group import SavedGroup
-from workers.policy.snapshots.restore_plan import plan_fetches
+from workers.policy.restore_plan import plan_fetches
 
 if TYPE_CHECKING:
     from tests.simulation.group import SimGroup
@@ -53,7 +51,7 @@ class SimCoordinator:
         self._health: HealthReading | None = None
         self._past_generation = -1  # as of the last listing
         self._late: list[tuple[float, Callable[[float], None]]] = []  # agents refuse those of an old term
-        self._tasks: dict[tasks.CheckpointTask, float] = {}  # when each begins to use the storage
+        self._tasks: dict[orders.CheckpointTask, float] = {}  # when each begins to use the storage
         self._last_orders: set[type] = set()
 
     # for the server
@@ -109,7 +107,7 @@ class SimCoordinator:
         elif self.is_alive:  # its placement group has no room yet
             self._group.publish(self.report(now), now)
 
-    def _decide(self, results: tuple[tasks.TaskResult, ...], now: float) -> bool:
+    def _decide(self, results: tuple[orders.TaskResult, ...], now: float) -> bool:
         """Return whether to decide again at once."""
         group, core = self._group, self._core
         before, seen = core.group, self._observe(now, results)
@@ -130,7 +128,7 @@ class SimCoordinator:
             group.watch(group, True)
         return is_news and self.is_alive
 
-    def _observe(self, now: float, results: tuple[tasks.TaskResult, ...] = ()) -> GroupObservation:
+    def _observe(self, now: float, results: tuple[orders.TaskResult, ...] = ()) -> GroupObservation:
         group, state = self._group, self._core.group
         members = tuple(self._poll(group.everyone[place.index], now) for place in state.members) if group.placed else ()
         return GroupObservation(
@@ -208,9 +206,9 @@ class SimCoordinator:
                 self._catalog = self._list_checkpoints() if now >= self._storage.away_until else None
                 if self._catalog is not None:
                     self._past_generation = self._storage.newest_generation(*group.key)
-            case tasks.RequestCheckpoint(step):
+            case orders.RequestCheckpoint(step):
                 group.requested = step
-            case _ if isinstance(action, tasks.CheckpointTask):
+            case _ if isinstance(action, orders.CheckpointTask):
                 self._tasks.setdefault(action, now + group.dice.between(0, TASK_S))
             case _:
                 for agent in reachable:
@@ -233,7 +231,7 @@ class SimCoordinator:
                 agent.reads.clear()
             case orders.AllowRestore(generation) if agent.generation == generation > agent.fenced and agent.fetching:
                 self._group.allow_restore(agent)
-            case tasks.UnpinSnapshots(steps) if agent.pinned in steps:
+            case orders.UnpinSnapshots(steps) if agent.pinned in steps:
                 agent.pinned = None
 
     # storage
@@ -245,45 +243,45 @@ class SimCoordinator:
             return own
         return tuple(c for c in self._storage.found(origin.job_id) if c.step <= origin.step)
 
-    def _advance_tasks(self, now: float) -> tuple[tasks.TaskResult, ...]:
+    def _advance_tasks(self, now: float) -> tuple[orders.TaskResult, ...]:
         for agent in self._group.everyone.values():
             agent.saving = None
         results = {task: self._work(task, now - at, now) for task, at in self._tasks.items() if at <= now}
         self._tasks = {task: at for task, at in self._tasks.items() if results.get(task) is None}
         return tuple(filter(None, results.values()))
 
-    def _work(self, task: tasks.CheckpointTask, for_s: float, now: float) -> tasks.TaskResult | None:
+    def _work(self, task: orders.CheckpointTask, for_s: float, now: float) -> orders.TaskResult | None:
         """Return None while the task goes on."""
         group, storage = self._group, self._storage
-        absent = task.absent if isinstance(task, tasks.SaveCheckpoint) else ()
+        absent = task.absent if isinstance(task, orders.SaveCheckpoint) else ()
         agents = [group.everyone[index] for index in self._core.group.spec.active_indexes if index not in absent]
         match task:
-            case tasks.NameDifference():
-                return tasks.DifferenceNamed(" in model/weight")
-            case tasks.VerifyCheckpoint():
+            case orders.NameDifference():
+                return orders.DifferenceNamed(" in model/weight")
+            case orders.VerifyCheckpoint():
                 for agent in agents if storage.read_s < math.inf else ():
                     agent.moved_at = now
                 found = storage.found(group.spec.job_id)
-                return tasks.CheckpointVerified(task, None, 0.1 + storage.read_s, found) if for_s >= storage.read_s else None
-            case tasks.PruneCheckpoints(urls):
+                return orders.CheckpointVerified(task, None, 0.1 + storage.read_s, found) if for_s >= storage.read_s else None
+            case orders.PruneCheckpoints(urls):
                 group.remove_checkpoints(urls)
-                return tasks.CheckpointsPruned(urls, ())
+                return orders.CheckpointsPruned(urls, ())
             case _ if not all(agent.answers for agent in agents):
-                return tasks.TaskFailed(task, "an agent is away", agent_died=True)
+                return orders.TaskFailed(task, "an agent is away", agent_died=True)
         return self._save(task, agents, for_s, now)
 
-    def _save(self, task: tasks.SaveCheckpoint, writers: list[SimAgent], for_s: float, now: float) -> tasks.TaskResult | None:
+    def _save(self, task: orders.SaveCheckpoint, writers: list[SimAgent], for_s: float, now: float) -> orders.TaskResult | None:
         group, storage, spec = self._group, self._storage, self._group.spec
         if task.generation != committing_generation(self._core.group):
-            return tasks.TaskFailed(task, "its generation has ended", unwanted=True)
+            return orders.TaskFailed(task, "its generation has ended", unwanted=True)
         if now < storage.away_until:
-            return tasks.TaskFailed(task, AWAY, storage_away=True)
+            return orders.TaskFailed(task, AWAY, storage_away=True)
         if for_s < storage.write_s:
             for agent in writers:
                 agent.saving = SaveProgress(task.step, int(SHARE_BYTES * for_s / storage.write_s), SHARE_BYTES)
                 agent.moved_at = now if storage.write_s < math.inf else agent.moved_at
             return None
         if group.dice.fault(0.1) or spec.job_id in storage.full:
-            return tasks.TaskFailed(task, "storage is full")
+            return orders.TaskFailed(task, "storage is full")
         record = group.describe_checkpoint(task.generation, task.step, now)
-        return tasks.CheckpointSaved(group.commit(record, writers))
+        return orders.CheckpointSaved(group.commit(record, writers))

@@ -11,7 +11,7 @@ from typing import Any
 
 from sqlalchemy import Engine
 
-from orchestrator.costs.service.costs import CostService
+from orchestrator.costs.service import CostService
 from orchestrator.database.engine import open_engine
 from orchestrator.database.leases import ServerLease, take_lease
 from orchestrator.database.schema import upgrade_schema
@@ -19,22 +19,20 @@ from orchestrator.database.vault import FernetVault
 from orchestrator.errors import RefusedError, Unavailable
 from orchestrator.jobs.loop.reconciler import Reconciler
 from orchestrator.jobs.model.entities import Job
-from orchestrator.jobs.model.states import AttemptState, JobState
-from orchestrator.jobs.model.stops import StopCause
+from orchestrator.jobs.model.states import AttemptState, JobState, StopCause
 from orchestrator.jobs.rules.lifecycle.group_spec import StorageLayout
-from orchestrator.jobs.service.checkpoint_inventory import InventoryUpdater
 from orchestrator.jobs.service.deletion import DeletionService
-from orchestrator.jobs.service.inputs import InputChecks
+from orchestrator.jobs.service.inventory import InventoryUpdater
 from orchestrator.jobs.service.observer import ClusterObserver
 from orchestrator.jobs.service.references import DataReferences
 from orchestrator.jobs.service.secrets import JobSecrets
 from orchestrator.jobs.service.service import JobService
 from orchestrator.jobs.service.submission import SubmissionService
-from orchestrator.jobs.service.validation import SpecValidator
+from orchestrator.jobs.service.validation import InputChecks, SpecValidator
 from orchestrator.jobs.spec.job_spec import JobSpec
 from orchestrator.jobs.store.sql_store import SqlStore
 from orchestrator.nodes.service.node_pass import NodePass
-from orchestrator.scheduling.model.workloads import SchedulerConfig
+from orchestrator.scheduling.model import SchedulerConfig
 from orchestrator.scheduling.service import JobPlanner
 from orchestrator.storage.bundles import BundleStore
 from orchestrator.storage.checkpoints import StoredCheckpoints

@@ -19,7 +19,7 @@ from workers.contract.health import (
     find_node_fault,
 )
 from workers.health.config_files import load_config
-from workers.health.gpu_drill import play_gpu_drill
+from workers.health.recording import play_gpu_drill
 
 _shipped = cache(load_config)
 

@@ -12,9 +12,8 @@ from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from functools import partial
 
-from keepstep.protocol.node_files import SLOTS
-from keepstep.protocol.round_files import RoundVerdict
-from keepstep.snapshot.formats.slots import COMPLETE, INVALID, NOTHING, WRITING, SlotHeader
+from keepstep.protocol.node_files import SLOTS, RoundVerdict
+from keepstep.snapshot.slots import COMPLETE, INVALID, NOTHING, WRITING, SlotHeader
 from keepstep.snapshot.writing import slot_rule
 from workers.replication import round_rules
 from workers.replication.round_rules import RoundRequest, RoundResponse, RoundState, collect_steps, merge_responses, oldest_usable_step

@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 from sqlalchemy import select
 
-from orchestrator.database.results import decode_readable_rows
+from orchestrator.database.rows import decode_readable_rows
 from orchestrator.database.tables import ATTEMPTS, JOBS
 from orchestrator.jobs.loop import reconciler
 from orchestrator.jobs.model.actions import ReconcilePlan

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from keepstep.snapshot.formats.checkpoint_format import age_key
+from keepstep.snapshot.checkpoint_format import age_key
 from tests.simulation.step_logs import StepLogs
 from workers.contract.agent_messages import CatalogEntry
 from workers.contract.messages import CheckpointRecord

@@ -10,18 +10,17 @@ from typing import Any
 import pytest
 
 from orchestrator.costs.rules import booking
-from orchestrator.jobs.model.absence import OVER_AFTER_S, AbsenceKind, GroupAbsence
-from orchestrator.jobs.model.entities import GroupPresence, GroupView
+from orchestrator.jobs.model.entities import OVER_AFTER_S, AbsenceKind, GroupAbsence, GroupPresence, GroupView
 from orchestrator.jobs.model.states import AttemptState, JobState
 from orchestrator.jobs.rules.lifecycle import transitions
 from orchestrator.jobs.rules.lifecycle.decision import JobDecision
 from orchestrator.jobs.store import sql_store
-from orchestrator.nodes.model.labels import NodeSelector
+from orchestrator.nodes.model.node import NodeSelector
 from tests.simulation.checks import Violation
 from tests.simulation.driver import Run
 from tests.simulation.group import SLOW_FENCE_S
 from tests.simulation.scenarios import calm_run, job, training, trains_again, until
-from workers.policy.membership import active_nodes, lost_nodes
+from workers.policy import active_nodes, lost_nodes
 
 SEEDS = 60
 Patch = Callable[[pytest.MonkeyPatch], None]
@@ -84,7 +83,7 @@ def replicas_are_not_compared(patch: pytest.MonkeyPatch) -> None:
 
 def retention_ignores_nan(patch: pytest.MonkeyPatch) -> None:
     patch.setattr("workers.policy.machine.handle_divergence", lambda *_: None)
-    patch.setattr("workers.policy.checkpoints.retention._rank_by_worth", lambda _, valid: [entry.url for entry in valid])
+    patch.setattr("workers.policy.checkpointing._rank_by_worth", lambda _, valid: [entry.url for entry in valid])
 
 
 def a_spare_has_any_type(patch: pytest.MonkeyPatch) -> None:

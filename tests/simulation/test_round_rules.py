@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 
-from keepstep.protocol.round_files import RoundVerdict
-from keepstep.snapshot.formats.slots import COMPLETE, NOTHING
+from keepstep.protocol.node_files import RoundVerdict
+from keepstep.snapshot.slots import COMPLETE, NOTHING
 from keepstep.snapshot.writing import slot_rule
 from tests.simulation.rounds import Weather, World
 from workers.replication import round_rules

@@ -15,7 +15,7 @@ from hypothesis import HealthCheck, assume, given, settings
 from hypothesis import strategies as st
 from torchdata.stateful_dataloader import StatefulDataLoader
 
-from keepstep.dataloading.checksums import SeekFailed
+from keepstep.dataloading.seek_checks import SeekFailed
 from keepstep.dataloading.streams import OTHER_SAMPLES_WARNING, ExactStream, can_seek
 
 OPERATIONS: dict[str, Callable[[Any], Any]] = {

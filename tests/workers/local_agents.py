@@ -23,11 +23,10 @@ from workers.contract.orders import (
 from workers.contract.secrets import Secrets
 from workers.coordinator.checkpoint_tasks import CheckpointTasks
 from workers.coordinator.peer_addresses import build_launch_orders
-from workers.policy.checkpoints.checkpointing import apply_task_results, committing_generation, decide_checkpointing
-from workers.policy.checkpoints.final_checkpoint import SaveInProgress, save_final_checkpoint
+from workers.policy.checkpointing import apply_task_results, committing_generation, decide_checkpointing
 from workers.policy.endings import SUCCESS
-from workers.policy.model.actions import CoordinatorAction, StopRanks
-from workers.policy.model.checkpoint_actions import CheckpointTask
+from workers.policy.final_checkpoint import SaveInProgress, save_final_checkpoint
+from workers.policy.model.actions import CheckpointTask, CoordinatorAction, StopRanks
 from workers.policy.model.group import Group, new_group
 from workers.policy.model.observation import AgentObservation, GroupObservation, list_rank_reports, measure_idle_s
 from workers.policy.model.states import Saving, Training

@@ -24,8 +24,8 @@ from workers.contract.orders import CloseAgent
 from workers.contract.secrets import Secrets
 from workers.coordinator import agents, state_store
 from workers.coordinator.actor import Coordinator
-from workers.coordinator.arguments import PickledArgument, split_arguments
-from workers.policy.model.saved_group import SavedGroup
+from workers.coordinator.agent_actors import PickledArgument, split_arguments
+from workers.policy.model.group import SavedGroup
 
 
 class Actor:

@@ -18,8 +18,8 @@ from workers.agent.ranks.processes import open_ranks
 from workers.contract.agent_messages import LaunchOrder, RestoreOrder
 from workers.contract.messages import RankReport
 from workers.contract.secrets import Secrets
-from workers.network.interfaces import LOOPBACK
 from workers.preparation.runtime import NODE_RUNTIME, PreparedRuntime
+from workers.system.network import LOOPBACK
 from workers.system.processes import clean_up_group, make_folders, node_mark, temporary_folder
 
 NO_SECRETS = Secrets()

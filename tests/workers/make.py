@@ -11,7 +11,7 @@ from typing import Any
 
 from keepstep.protocol.peer_address import PeerAddress
 from keepstep.protocol.report import ErrorReport, RankPhase, Source
-from keepstep.snapshot.formats.slots import StoredSnapshot
+from keepstep.snapshot.slots import StoredSnapshot
 from workers.contract.agent_messages import (
     AgentStatus,
     CatalogEntry,
@@ -24,8 +24,7 @@ from workers.contract.agent_messages import (
 )
 from workers.contract.group_spec import CheckpointPolicy, GroupSpec, Resources, RestartPolicy, Success, Timeouts
 from workers.contract.messages import CheckpointRecord, FailureClass, Incident, NodePlace, Outcome, RankReport, RankState
-from workers.policy.model.actions import LaunchGeneration, StopRanks, TerminateRanks
-from workers.policy.model.checkpoint_actions import SaveCheckpoint
+from workers.policy.model.actions import LaunchGeneration, SaveCheckpoint, StopRanks, TerminateRanks
 from workers.policy.model.group import Group, GroupDecision, new_group
 from workers.policy.model.group_state import EndRequest, RecoveryProgress
 from workers.policy.model.observation import AGENT_RETURN_S, AgentObservation, GroupObservation

@@ -20,20 +20,18 @@ from collections.abc import Awaitable, Callable
 from typing import Any, TypeVar
 
 from keepstep.launcher.drills import REHEARSAL
-from keepstep.protocol.replicas import ArrayDigests, read_array_digests
-from keepstep.snapshot.formats.checkpoint_format import NodeShare
-from keepstep.snapshot.formats.slots import unpin_snapshots
+from keepstep.protocol.verification import ArrayDigests, read_array_digests
+from keepstep.snapshot.checkpoint_format import NodeShare
+from keepstep.snapshot.slots import unpin_snapshots
 from workers.agent.generations import GenerationController
 from workers.agent.leader import LeaderTracker
 from workers.agent.parts import open_parts
-from workers.agent.status import StatusChanges, collect_status
-from workers.agent.supervisor import AgentSupervisor
+from workers.agent.supervisor import AgentSupervisor, StatusChanges, collect_status
 from workers.contract.agent_messages import (
     AgentStatus,
     CheckpointProblem,
     OutputsResult,
 )
-from workers.contract.execs import ExecInput, ExecOutput
 from workers.contract.group_spec import GroupSpec, check_schema
 from workers.contract.messages import NodePlace
 from workers.contract.orders import (
@@ -41,6 +39,8 @@ from workers.contract.orders import (
     AdoptActiveNodes,
     AgentOrder,
     CloseAgent,
+    ExecInput,
+    ExecOutput,
     FetchParts,
     InjectFault,
     LaunchRanks,
@@ -61,19 +61,17 @@ from workers.policy.model.actions import (
     AllowRestore,
     KillRank,
     PauseRanks,
+    RequestCheckpoint,
     StageCheckpoint,
     StopRanks,
     StoreOutputs,
     TakeStacks,
     TerminateRanks,
+    UnpinSnapshots,
     UnstageCheckpoints,
 )
-from workers.policy.model.checkpoint_actions import (
-    RequestCheckpoint,
-    UnpinSnapshots,
-)
 from workers.system.background import BackgroundTasks, run_in_thread
-from workers.system.ray_settings import show_node_gpus
+from workers.system.ray_workers import show_node_gpus
 
 # Short orders that change the status of all nodes at once. Their answer already carries the new
 # status, so a waiting ``poll`` need not send it again.

@@ -29,7 +29,7 @@ from workers.contract.orders import (
     OpenRendezvous,
     PrepareFiles,
 )
-from workers.logs.retention import RetentionSchedule, remove_old_logs
+from workers.logs.parts import RetentionSchedule, remove_old_logs
 from workers.preparation.working_dir import find_missing_files
 from workers.system.background import BackgroundTasks, run_in_thread
 

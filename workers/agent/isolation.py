@@ -20,7 +20,7 @@ from pathlib import Path
 from workers.contract.group_spec import GroupSpec, UnixUser
 from workers.preparation import cache
 from workers.storage.folders import local_path
-from workers.system import memory_limits
+from workers.system import job_limits
 from workers.system.private_files import is_own_folder, make_folder_for, make_private
 from workers.system.processes import LINKS, SHM, TMP, USERS_TMP, make_folders, record_group
 from workers.system.ray_token import read_token
@@ -150,7 +150,7 @@ def _become_user(user: UnixUser, spec: GroupSpec, mark: str | None) -> Isolation
         record_group(mark)
         _prepare_local_folders(account, home, spec)
         try:
-            memory_limits.limit_job(mark, int(spec.resources.memory_gb * 2**30))
+            job_limits.limit_job(mark, int(spec.resources.memory_gb * 2**30))
         except OSError as error:
             warning = (
                 f"resources.memory_gb is not enforced on a node: {error}. "

@@ -12,10 +12,10 @@ import os
 import time
 
 from keepstep.system.process_tree import read_process_state
-from workers.network.link_probes import silence_limit
+from workers.agent.peer_network import silence_limit
 from workers.system.background import run_in_thread
 from workers.system.clock import seconds_since_boot
-from workers.system.ray_settings import find_raylet
+from workers.system.ray_workers import find_raylet
 
 _log = logging.getLogger(__name__)
 

@@ -9,35 +9,34 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from keepstep.protocol.reasons import EventReason
-from workers.agent.files.compiled_kernels import CompiledKernels
-from workers.agent.files.job_files import JobFileManager
-from workers.agent.files.node_folders import NodeFolders
+from workers.agent.compiled_kernels import CompiledKernels
 from workers.agent.isolation import isolate_process
+from workers.agent.job_files import JobFileManager
 from workers.agent.node_context import NodeContext
-from workers.agent.node_setup import NodeSetup
+from workers.agent.node_setup import NodeFolders, NodeSetup
 from workers.agent.peer_network import PeerNetwork
 from workers.agent.ranks.execs import ExecManager
 from workers.agent.ranks.gpu_memory import GpuMemoryGate
 from workers.agent.ranks.job_environment import JobEnvironment
 from workers.agent.ranks.launcher_client import LauncherClient
 from workers.agent.ranks.processes import LOG_FLUSH_S, RankProcesses, open_ranks
+from workers.agent.ranks.rank_environment import node_environment
 from workers.agent.state.node_snapshots import NodeSnapshots
 from workers.agent.state.redundancy import RedundancyManager
 from workers.checkpoint.catalog import clear_staged
 from workers.contract.group_spec import GroupSpec
 from workers.contract.messages import NodePlace
 from workers.contract.secrets import Secrets
-from workers.launchers.rank_environment import node_environment
 from workers.metrics.recorder import MetricRecorder
-from workers.network.interfaces import (
+from workers.preparation.context import PreparationContext
+from workers.preparation.working_dir import job_home
+from workers.replication.peer_port import PeerServer
+from workers.system.network import (
     STATE_INTERFACE,
     find_interface,
     find_interface_address,
     list_source_addresses,
 )
-from workers.preparation.context import PreparationContext
-from workers.preparation.working_dir import job_home
-from workers.replication.peer_server import PeerServer
 from workers.system.processes import (
     MARK,
     SHM,
@@ -46,7 +45,7 @@ from workers.system.processes import (
     remove_folders,
     temporary_folder,
 )
-from workers.system.ray_settings import copy_parent_settings
+from workers.system.ray_workers import copy_parent_settings
 from workers.system.unix_users import user_folder
 
 

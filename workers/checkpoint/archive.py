@@ -11,7 +11,7 @@ from collections.abc import Generator
 
 import xxhash
 
-from keepstep.snapshot.formats.checkpoint_format import MANIFEST, FileEntry
+from keepstep.snapshot.checkpoint_format import MANIFEST, FileEntry
 from workers.checkpoint.catalog import read_manifest, read_verified_chunks
 from workers.storage.folders import LocalFolder, RemoteFolder, open_folder
 

@@ -29,9 +29,7 @@ from typing import BinaryIO, NamedTuple
 import xxhash
 
 from keepstep.protocol.node_files import NodeFiles
-from keepstep.snapshot.checkpoints.contents import CheckpointContents
-from keepstep.snapshot.formats.blocks import BLOCK
-from keepstep.snapshot.formats.checkpoint_format import (
+from keepstep.snapshot.checkpoint_format import (
     COMMITTED,
     FOLDER,
     LARGEST_MANIFEST,
@@ -47,8 +45,10 @@ from keepstep.snapshot.formats.checkpoint_format import (
     parse_folder_name,
     parse_manifest,
 )
+from keepstep.snapshot.checkpoints.contents import CheckpointContents
+from keepstep.snapshot.layout import BLOCK
 from keepstep.state.tree import StateError
-from keepstep.system.free_memory import MARGIN, free_bytes
+from keepstep.system.resource_limits import MARGIN, free_bytes
 from workers.checkpoint.external_checkpoints import CheckpointFolder, OpenBundles, open_checkpoint
 from workers.checkpoint.frozen_files import FrozenFiles, frozen_url, remove_unneeded
 from workers.checkpoint.staged_share import assign_old_ranks, size_of_share, write_staged
@@ -62,7 +62,7 @@ from workers.storage.folders import (
     open_folder,
     read_small_file,
 )
-from workers.storage.owner import read_owner
+from workers.storage.records import read_owner
 from workers.system.background import map_in_threads
 
 REMOVING = "removing"  # file in the folder of a checkpoint that retention has begun to delete
@@ -102,7 +102,7 @@ class CheckpointRef:
     def finite(self) -> bool:
         """Whether no rank had lasting NaN or infinite metrics.
 
-        See ``keepstep.snapshot.formats.checkpoint_format``.
+        See ``keepstep.snapshot.checkpoint_format``.
         """
         return self.record is None or self.record.finite
 

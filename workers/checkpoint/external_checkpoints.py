@@ -16,8 +16,8 @@ from functools import partial
 from typing import IO, Any, NamedTuple
 from zipfile import ZipFile
 
-from keepstep.snapshot.formats.tar import read_tar_members
-from workers.preparation.bundle import open_bundle
+from keepstep.snapshot.checkpoints.contents import read_tar_members
+from workers.preparation.working_dir import open_bundle
 from workers.storage.folders import CHUNK, LocalFolder, RemoteFolder, open_folder
 
 _IN_BUNDLE = re.compile(r"(.*?/[0-9a-f]{64}\.zip)/(.+)")

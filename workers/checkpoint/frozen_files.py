@@ -15,20 +15,21 @@ import os
 from collections.abc import Callable
 from contextlib import suppress
 
-from keepstep.snapshot.formats.blocks import BLOCK, matches_checksums
-from keepstep.snapshot.formats.checkpoint_format import (
+from keepstep.snapshot.checkpoint_format import (
     FOLDER,
     FROZEN,
     LARGEST_MANIFEST,
     MANIFEST,
     FileEntry,
+    checksum_error,
     parse_folder_name,
+    parse_index,
     parse_manifest,
 )
-from keepstep.snapshot.formats.file_index import checksum_error, parse_index
+from keepstep.snapshot.layout import BLOCK, matches_checksums
 from keepstep.state.tree import StateError
 from workers.storage.folders import CHUNK, LocalFolder, RemoteFolder, open_folder, read_small_file
-from workers.storage.owner import read_owner
+from workers.storage.records import read_owner
 
 # The slices of a file. A checkpoint checks two: one before it refers to the file, and one when it
 # is read back.

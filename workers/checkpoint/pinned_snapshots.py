@@ -18,9 +18,8 @@ from typing import BinaryIO
 import xxhash
 
 from keepstep.protocol.node_files import open_job_file
-from keepstep.snapshot.formats.blocks import BLOCK, matches_checksums
-from keepstep.snapshot.formats.layout import read_extents
-from keepstep.snapshot.formats.slots import (
+from keepstep.snapshot.layout import BLOCK, matches_checksums, read_extents
+from keepstep.snapshot.slots import (
     SectionKind,
     SlotHeader,
     SlotSection,

@@ -17,11 +17,11 @@ from pathlib import Path
 
 import xxhash
 
+from keepstep.snapshot.checkpoint_format import RunningChecksums
 from keepstep.snapshot.checkpoints.contents import CheckpointContents, FileExtent
-from keepstep.snapshot.formats.blocks import BLOCK
-from keepstep.snapshot.formats.file_index import RunningChecksums
-from keepstep.snapshot.formats.layout import ALIGN, LENGTH_BYTES
-from keepstep.snapshot.formats.slots import (
+from keepstep.snapshot.layout import ALIGN, BLOCK, LENGTH_BYTES
+from keepstep.snapshot.remote_shards import SHARED_FILE
+from keepstep.snapshot.slots import (
     COMPLETE,
     HEADER,
     NOTHING,
@@ -29,7 +29,6 @@ from keepstep.snapshot.formats.slots import (
     SectionKind,
     slot_path,
 )
-from keepstep.snapshot.reading.remote_shards import SHARED_FILE
 from workers.storage.folders import MOST_THREADS
 from workers.system.background import map_in_threads
 

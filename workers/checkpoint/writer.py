@@ -23,8 +23,8 @@ from pathlib import Path
 import numpy as np
 import xxhash
 
-from keepstep.protocol.replicas import read_digests
-from keepstep.snapshot.formats.checkpoint_format import (
+from keepstep.protocol.verification import read_digests
+from keepstep.snapshot.checkpoint_format import (
     COMMITTED,
     FOLDER,
     FORMAT,
@@ -33,7 +33,9 @@ from keepstep.snapshot.formats.checkpoint_format import (
     USUAL_FORMAT,
     CheckpointManifest,
     FileEntry,
+    FilePlan,
     NodeShare,
+    RunningChecksums,
     SavedTree,
     allows_elastic,
     encode_manifest,
@@ -42,12 +44,12 @@ from keepstep.snapshot.formats.checkpoint_format import (
     is_finite,
     is_frozen,
     merge_shares,
+    plan_file,
     rank_file,
     shared_file,
 )
-from keepstep.snapshot.formats.file_index import FilePlan, RunningChecksums, plan_file
-from keepstep.snapshot.formats.layout import partition_by_size, specs_from_json
-from keepstep.snapshot.formats.slots import SectionKind
+from keepstep.snapshot.layout import partition_by_size, specs_from_json
+from keepstep.snapshot.slots import SectionKind
 from keepstep.state.saved_stages import REPLICA, STAGES
 from keepstep.state.tree import LeafSpec, StateError, safetensors_type
 from workers.checkpoint.catalog import build_checkpoint_record
@@ -59,7 +61,7 @@ from workers.checkpoint.pinned_snapshots import (
 )
 from workers.contract.messages import CheckpointRecord
 from workers.storage.folders import MOST_THREADS, LocalFolder, RemoteFolder, open_folder
-from workers.storage.owner import FolderOwner, check_ownership
+from workers.storage.records import FolderOwner, check_ownership
 from workers.system.background import map_in_threads
 
 SAMPLE_BYTES = 16_384  # of each array; an update with NaN gradients fills whole arrays

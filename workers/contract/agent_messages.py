@@ -8,10 +8,9 @@ from enum import StrEnum
 
 from keepstep.protocol.peer_address import PeerAddress
 from keepstep.protocol.reasons import EventReason
-from keepstep.protocol.replicas import RankDigests
 from keepstep.protocol.report import ErrorReport, Identifier, Source
-from keepstep.protocol.verification import SketchHeader, StepVerdict
-from keepstep.snapshot.formats.slots import StoredSnapshot
+from keepstep.protocol.verification import RankDigests, SketchHeader, StepVerdict
+from keepstep.snapshot.slots import StoredSnapshot
 from workers.contract.messages import FailureClass, RankReport, SaveProgress
 
 NETWORK_S_GROWTH = 0.1  # seconds by which an agent may raise its ``network_s`` in each second

@@ -1,6 +1,8 @@
-"""The message that describes an attempt to its coordinator and agents.
+"""What the server tells a group.
 
-The rules of ``messages`` apply.
+``GroupSpec`` describes an attempt to its coordinator and agents. ``Assignment`` is the one message
+that steers it afterward, and the server repeats it until the group's report agrees. The rules of
+``messages`` apply.
 """
 
 from __future__ import annotations
@@ -13,11 +15,10 @@ from typing import Literal
 
 from keepstep.frameworks.registry import list_node_counts
 from keepstep.protocol.rank_config import TrialConfig
-from keepstep.protocol.report import RankPhase
-from keepstep.protocol.roles import is_serving_role
-from workers.contract.machines import order_ring
-from workers.contract.messages import SCHEMA, Failure, NodePlace, Origin, RankReport
-from workers.contract.names import group_key
+from keepstep.protocol.report import RankPhase, is_serving_role
+from workers.contract.health import NodeFault
+from workers.contract.messages import SCHEMA, Failure, NodePlace, Origin, RankReport, Vacate
+from workers.contract.names import group_key, order_ring
 from workers.contract.protection import ProtectionState
 
 MAX_GRACE_S = 3600.0
@@ -205,7 +206,7 @@ class GroupSpec:
     parent_url: str | None = None  # folder of the job that this one retries
     first_job_id: str | None = None  # the job that began this training, if it was another one
     names_storage: bool = False  # the job has set ``checkpoint.storage``
-    owns_folder: bool = False  # the job has claimed its folder; see ``workers.storage.owner``
+    owns_folder: bool = False  # the job has claimed its folder; see ``workers.storage.records``
     unix_user: UnixUser | None = None  # None: the user of Ray
     revision: int = 0  # counts the changes of ``restart`` and of the job's secrets
     schema: int = SCHEMA
@@ -321,3 +322,39 @@ def check_schema(message: GroupSpec) -> None:
             f"the message has schema {message.schema}, but this node needs {SCHEMA}. "
             "Install the server's version of KeepStep on it"
         )
+
+
+@dataclass(frozen=True)
+class EndOrder:
+    """How a group ends: its ranks get SIGTERM, and SIGKILL after ``grace_s`` seconds."""
+
+    grace_s: float
+    save: bool = False  # write the newest state to storage
+    will_resume: bool = False  # the job is being suspended, so that write waits out an outage
+
+
+@dataclass(frozen=True)
+class Revision:
+    """The restart policy after the ``number``-th change of a job. New secrets come with it."""
+
+    number: int
+    restart: RestartPolicy
+
+
+@dataclass(frozen=True)
+class Assignment:
+    """The nodes that a group gets and those that it should leave, or else how it ends.
+
+    Nodes are named by index. With ``end``, the group's previous assignment of nodes stays.
+    """
+
+    nodes: tuple[NodePlace, ...] = ()  # those that the group has not acknowledged
+    # New free nodes that should get ready. One joins the group when ``nodes`` has its index.
+    reserves: tuple[NodePlace, ...] = ()
+    draining: frozenset[int] = frozenset()
+    sick: dict[int, NodeFault] = field(default_factory=dict)  # draining because of this fault
+    recalled: frozenset[int] = frozenset()  # only if they are still reserves or idle spares
+    vacate: Vacate | None = None
+    unwanted: int | None = None  # only if a spare takes its place, and that loses no work
+    revision: Revision | None = None  # None: the group has the newest one
+    end: EndOrder | None = None

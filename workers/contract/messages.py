@@ -11,18 +11,18 @@ from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from typing import Annotated
 
-from keepstep.common.formatting.units import join_sentences
-from keepstep.protocol.protection import ProtectionReport
+from keepstep.common.formatting import join_sentences
 from keepstep.protocol.reasons import Reason
 from keepstep.protocol.report import (
     ErrorReport,
     Identifier,
     MeasuredSaves,
+    ProtectionReport,
     RankPhase,
     Source,
     StepTimes,
+    is_serving_role,
 )
-from keepstep.protocol.roles import is_serving_role
 from keepstep.protocol.sanitizing import MetricValue, ValueLimits
 from keepstep.protocol.verification import Verification
 from workers.contract.health import NodeFault

@@ -1,6 +1,7 @@
 """The orders that a coordinator sends to ``Agent.apply``. Each is safe to repeat.
 
-Actions of ``workers.policy`` that go to the agents unchanged are orders too.
+Actions of ``workers.policy`` that go to the agents unchanged are orders too. The messages of an
+exec come first: that is a command that a user runs beside a rank.
 """
 
 from __future__ import annotations
@@ -8,8 +9,9 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import ClassVar, Generic, TypeVar
 
-from keepstep.protocol.replicas import ArrayDigests
-from keepstep.snapshot.formats.checkpoint_format import FileEntry, NodeShare
+from keepstep.protocol.messages import ExitCode
+from keepstep.protocol.verification import ArrayDigests
+from keepstep.snapshot.checkpoint_format import FileEntry, NodeShare
 from workers.contract.agent_messages import (
     AgentStatus,
     CheckpointProblem,
@@ -18,11 +20,62 @@ from workers.contract.agent_messages import (
     OutputsResult,
     ShareRepair,
 )
-from workers.contract.execs import ExecOrder
 from workers.contract.messages import NodePlace
 from workers.contract.secrets import Secrets
 
 ResponseT = TypeVar("ResponseT")
+
+# Of each stream in one message; Ray would move larger ones through its object store.
+CHUNK_BYTES = 32 * 1024
+WAIT_S = 1.0  # for output, or until input fits; then the call returns, and the client calls again
+
+
+@dataclass(frozen=True)
+class Terminal:
+    rows: int
+    columns: int
+    term: str = "xterm"
+
+
+@dataclass(frozen=True)
+class ExecOrder:
+    """A request to run a command beside a rank.
+
+    ``command`` is empty for a shell. ``token`` names the exec on its node. With a ``port``, no
+    command runs: input and output carry a tunnel to that port of the job.
+    """
+
+    token: str
+    rank: int
+    command: tuple[str, ...]
+    terminal: Terminal | None
+    by_admin: bool = True
+    port: int | None = None
+
+
+@dataclass(frozen=True)
+class ExecInput:
+    """A piece of input for a running command.
+
+    ``offset``: bytes of input before ``data``.
+    ``close``: the input ends after it. ``terminal``: a new window size.
+    """
+
+    offset: int = 0
+    data: bytes = b""
+    close: bool = False
+    interrupt: bool = False
+    terminal: Terminal | None = None
+
+
+@dataclass(frozen=True)
+class ExecOutput:
+    """The piece ``number`` of the output. Only the last one has an ``exit_code``."""
+
+    number: int
+    stdout: bytes = b""
+    stderr: bytes = b""
+    exit_code: ExitCode | None = None
 
 
 class AgentOrder(Generic[ResponseT]):

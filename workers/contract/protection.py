@@ -8,7 +8,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Annotated
 
-from keepstep.protocol.protection import ProtectionReport
+from keepstep.protocol.report import ProtectionReport
 from keepstep.protocol.sanitizing import ValueLimits
 from keepstep.protocol.verification import Verification
 

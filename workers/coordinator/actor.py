@@ -28,14 +28,13 @@ from keepstep.frameworks.registry import find_strategy
 from keepstep.protocol.report import Source
 from workers.agent.isolation import isolate_process
 from workers.contract.agent_messages import LaunchOrder, OutputsResult
-from workers.contract.assignment import Assignment
-from workers.contract.execs import ExecOrder
-from workers.contract.group_spec import GroupSpec, check_schema
+from workers.contract.group_spec import Assignment, GroupSpec, check_schema
 from workers.contract.messages import GroupReport, Outcome
 from workers.contract.orders import (
     AdoptActiveNodes,
     AgentOrder,
     CloseAgent,
+    ExecOrder,
     FetchParts,
     InjectFault,
     LaunchRanks,
@@ -48,24 +47,23 @@ from workers.contract.orders import (
     ShowStacks,
 )
 from workers.contract.secrets import Secrets
+from workers.coordinator.agent_actors import join_arguments
 from workers.coordinator.agents import AgentPool
-from workers.coordinator.arguments import join_arguments
-from workers.coordinator.change_notifier import ChangeNotifier
 from workers.coordinator.checkpoint_listing import CatalogReader
 from workers.coordinator.checkpoint_tasks import CheckpointTasks
 from workers.coordinator.decision_loop import CoordinatorCore, begin_term
-from workers.coordinator.decision_pacing import DecisionPacer
-from workers.coordinator.health_reader import read_faults
+from workers.coordinator.node_watch import POLL_S, ShutdownWatch, read_faults
 from workers.coordinator.peer_addresses import build_launch_orders
-from workers.coordinator.shutdown_watch import POLL_S, ShutdownWatch
 from workers.coordinator.state_store import StateStore
-from workers.policy.checkpoints.checkpointing import committing_generation
-from workers.policy.checkpoints.final_checkpoint import measure_save_idle_s
-from workers.policy.checkpoints.schedule import measure_failure_gap
+from workers.coordinator.wakeups import ChangeNotifier, DecisionPacer
+from workers.policy.active_nodes import build_node_report
+from workers.policy.checkpoint_schedule import measure_failure_gap
+from workers.policy.checkpointing import committing_generation
+from workers.policy.final_checkpoint import measure_save_idle_s
 from workers.policy.machine import refuse_start
-from workers.policy.membership.active_nodes import build_node_report
 from workers.policy.model.actions import (
     ChangeActiveNodes,
+    CheckpointTask,
     CoordinatorAction,
     FetchState,
     LaunchGeneration,
@@ -74,8 +72,7 @@ from workers.policy.model.actions import (
     ReleaseNode,
     StoreOutputs,
 )
-from workers.policy.model.checkpoint_actions import CheckpointTask
-from workers.policy.model.group import REPEAT_S, Group
+from workers.policy.model.group import REPEAT_S, Group, SavedGroup
 from workers.policy.model.observation import (
     AgentEvent,
     AgentObservation,
@@ -83,12 +80,11 @@ from workers.policy.model.observation import (
     HealthReading,
     measure_idle_s,
 )
-from workers.policy.model.saved_group import SavedGroup
 from workers.policy.model.states import Ended
-from workers.policy.recovery.script_checkpoints import list_rejected
-from workers.policy.snapshots.restore_plan import plan_fetches
+from workers.policy.recovery.on_failure import list_rejected
+from workers.policy.restore_plan import plan_fetches
 from workers.system.clock import StallDetector, SteadyClock
-from workers.system.ray_settings import copy_parent_settings
+from workers.system.ray_workers import copy_parent_settings
 
 _log = logging.getLogger(__name__)
 STALL_CHECK_S = 0.5  # interval of the check for stalls of this process

@@ -1,20 +1,21 @@
-"""The nodes of a group in Ray.
+"""The nodes of a group in Ray, and the arguments of calls to its actors.
 
-Each has a reservation (a placement group of one bundle) and an agent (a named actor in that
-bundle). The server makes reservations, and the coordinator releases them one by one.
+Each node has a reservation (a placement group of one bundle) and an agent (a named actor in that
+bundle). The server makes reservations, and the coordinator releases them one by one. One placement
+group for all would keep a drained node reserved, because Ray cannot release one bundle. A reserve
+has no reservation. Its agent stays outside of the one that its node may get later.
 
-A reserve has no reservation. Its agent stays outside of the one that its node may get later.
-
-One placement group for all would keep a drained node reserved: Ray cannot release one bundle.
-
-``key`` is the name of the group.
+Ray moves arguments above 100 KiB to its object store, which may lose them before Ray restarts the
+actor. So ``split_arguments`` cuts them into small pieces. ``key`` is the name of the group.
 """
 
 from __future__ import annotations
 
 import contextlib
+import pickle
 import re
-from typing import TYPE_CHECKING, Any
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 import ray
 from ray.util.scheduling_strategies import (
@@ -28,12 +29,38 @@ from workers.contract.group_spec import GroupSpec
 from workers.contract.messages import NodePlace
 from workers.contract.names import agent_name, reservation_name
 from workers.contract.secrets import Secrets
-from workers.coordinator.arguments import PickledArgument
-from workers.system.node_tasks import find_successors, make_remote, start_on_node
 from workers.system.processes import clean_up_group
+from workers.system.ray_workers import find_successors, make_remote, start_on_node
 
 if TYPE_CHECKING:
     from ray.util.placement_group import PlacementGroup
+
+T = TypeVar("T")
+
+PIECE = 64 * 1024
+
+
+def split_arguments(*arguments: object) -> list[bytes]:
+    """Pickle the arguments, and cut the bytes into pieces that Ray sends inline."""
+    data = pickle.dumps(arguments)
+    return [data[start : start + PIECE] for start in range(0, len(data), PIECE)]
+
+
+def join_arguments(pieces: Sequence[bytes]) -> Any:
+    """Return the arguments of ``split_arguments`` as a tuple."""
+    return pickle.loads(b"".join(pieces))
+
+
+class PickledArgument(Generic[T]):
+    """An argument that is pickled once for many calls. The actor gets the value itself."""
+
+    def __init__(self, value: T) -> None:
+        self.value = value
+        self._data = pickle.dumps(value)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return pickle.loads, (self._data,)
+
 
 SWEEP_S = 60.0
 NODE_LIST_AGE_S = 1.0  # agents that are made within this time share one list of Ray's nodes

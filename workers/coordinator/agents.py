@@ -29,16 +29,21 @@ from workers.contract.orders import (
 )
 from workers.contract.secrets import Secrets
 from workers.coordinator.agent_actors import (
+    PickledArgument,
     clean_up_machine,
     make_agent,
     release_node,
 )
-from workers.coordinator.arguments import PickledArgument
-from workers.coordinator.clock_offsets import ClockOffset, shift_to_local_clock
-from workers.policy.heartbeats import SHORTEST_S, heartbeat_s
-from workers.policy.membership.lost_nodes import RANKS_END_S
+from workers.policy.lost_nodes import RANKS_END_S
 from workers.policy.model.group import Group
-from workers.policy.model.observation import AgentEvent, AgentObservation
+from workers.policy.model.observation import (
+    SHORTEST_S,
+    AgentEvent,
+    AgentObservation,
+    ClockOffset,
+    heartbeat_s,
+    shift_to_local_clock,
+)
 from workers.system.background import run_in_thread
 from workers.system.clock import SteadyClock
 from workers.system.processes import clean_up_group, is_only_machine

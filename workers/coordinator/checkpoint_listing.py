@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable
 from concurrent.futures import Future
 from dataclasses import dataclass, field, replace
 
-from keepstep.snapshot.formats.checkpoint_format import age_key, parse_folder_name
+from keepstep.snapshot.checkpoint_format import age_key, parse_folder_name
 from keepstep.state.tree import StateError
 from workers.checkpoint.catalog import (
     CheckpointRef,
@@ -30,10 +30,16 @@ from workers.contract.messages import Origin, RunEnded
 from workers.contract.protection import ProtectionState, Rollback
 from workers.policy.model.group import Group
 from workers.policy.model.states import Restoring
-from workers.storage.folders import local_path
-from workers.storage.outcome import FINAL_OUTCOMES, read_outcome, write_outcome
-from workers.storage.owner import Fenced, FolderOwner, claim_ownership, require_mounted
-from workers.storage.refusal import explain_refusal
+from workers.storage.folders import explain_refusal, local_path
+from workers.storage.records import (
+    FINAL_OUTCOMES,
+    Fenced,
+    FolderOwner,
+    claim_ownership,
+    read_outcome,
+    require_mounted,
+    write_outcome,
+)
 from workers.system.background import run_in_thread, start_thread
 from workers.system.private_files import explain_planted
 

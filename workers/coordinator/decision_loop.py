@@ -11,8 +11,7 @@ from dataclasses import asdict, replace
 
 from keepstep.protocol.reasons import EventReason
 from keepstep.protocol.report import Source
-from workers.contract.assignment import Assignment, Revision
-from workers.contract.group_spec import GroupSpec
+from workers.contract.group_spec import Assignment, GroupSpec, Revision
 from workers.contract.messages import (
     TERM_NUMBERS,
     GroupPhase,
@@ -21,17 +20,16 @@ from workers.contract.messages import (
     StaleServer,
 )
 from workers.policy.accounting import build_timesheet
-from workers.policy.checkpoints.final_checkpoint import measure_save_idle_s
-from workers.policy.checkpoints.schedule import sum_save_progress
+from workers.policy.active_nodes import build_node_report
+from workers.policy.checkpoint_schedule import sum_save_progress
+from workers.policy.final_checkpoint import measure_save_idle_s
 from workers.policy.machine import abort_group, decide_group
-from workers.policy.membership.active_nodes import build_node_report
-from workers.policy.model.group import Group, GroupDecision, new_group
+from workers.policy.model.group import Group, GroupDecision, SavedGroup, new_group
 from workers.policy.model.group_phase import describe_phase
 from workers.policy.model.group_state import EndRequest
 from workers.policy.model.observation import AgentObservation, GroupObservation, list_rank_reports
-from workers.policy.model.saved_group import SavedGroup
 from workers.policy.model.states import Ended
-from workers.policy.recovery.node_shutdowns import have_all_ranks_ended
+from workers.policy.recovery.planned_moves import have_all_ranks_ended
 
 RANKS_PER_SECOND = 256  # in reports to the server, on average
 TIME_ACCOUNT_S = 60.0  # between saves, if only steps and account change

@@ -15,7 +15,7 @@ from typing import Any, TypeVar
 from ray.exceptions import RayError
 from ray.experimental.internal_kv import internal_kv_get_gcs_client
 
-from workers.policy.model.saved_group import SavedGroup
+from workers.policy.model.group import SavedGroup
 
 _log = logging.getLogger(__name__)
 

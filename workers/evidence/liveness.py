@@ -1,10 +1,13 @@
-"""Track when a rank last showed progress.
+"""Tracks when a rank last showed progress, and whether the kernel has killed it for its memory.
 
 Ages use this machine's monotonic clock, so a changed wall clock cannot make a rank look dead.
 Scripts that use KeepStep report steps and phases. Between those, their batches and the output of
 their training thread show progress. For other scripts, log output and CPU time can count instead,
-if the job asks for it. The out-of-memory counters are kept here too, because they must also be read
-while the rank runs.
+if the job asks for it.
+
+We read the kill counter of the rank's cgroup while it runs, and compare it after it ends, so
+earlier kills never count. Only if no cgroup is visible, the machine's counter serves. That one
+includes the kills in other jobs, so it is weak evidence, and the message says so.
 """
 
 from __future__ import annotations
@@ -12,13 +15,14 @@ from __future__ import annotations
 import contextlib
 import math
 import time
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
+from pathlib import Path
 from typing import NamedTuple
 
-from keepstep.system.process_stat import read_process_stat
-from keepstep.system.process_tree import list_descendants
+from keepstep.system import resource_limits
+from keepstep.system.process_tree import list_descendants, read_process_stat
+from keepstep.system.resource_limits import memory_folder, read_counter
 from workers.evidence.activity import BUSY_SHARE, waits_for_process
-from workers.evidence.out_of_memory import MemoryWatch, find_oom_evidence, watch_memory
 
 SAME_WRITE_S = 1.0  # the counter and the log may show one write in different samples
 # Writing this much between two samples is progress even without log output, as in saving a model.
@@ -186,3 +190,97 @@ def cpu_seconds(pid: int) -> float:
         with contextlib.suppress(OSError):
             total_s += read_process_stat(process_id).cpu_seconds
     return total_s
+
+
+VMSTAT = Path("/proc/vmstat")
+_PF_EXITING = 4  # include/linux/sched.h
+_NO_LIMIT = 1 << 60  # cgroup v1 reports "no limit" as a very large number
+
+
+@dataclass(frozen=True)
+class MemoryWatch:
+    """The kill counter, taken while the rank ran.
+
+    ``folder``: its memory cgroup, None if it has no visible one.
+    """
+
+    folder: Path | None
+    kills: int
+    # /proc/PID/cgroup, from which ``folder`` follows.
+    membership: bytes = field(default=b"", compare=False)
+
+
+def watch_memory(pid: int, earlier: MemoryWatch | None) -> MemoryWatch | None:
+    """Return the baseline of the kill counter for a running process.
+
+    The baseline stays ``earlier`` while the process is in the same memory cgroup, and once it
+    exits.
+    """
+    # This is a cheap check: if the list of its cgroups is unchanged, so is its memory cgroup.
+    membership = _read_membership(pid)
+    if earlier is not None and earlier.membership == membership:
+        return earlier
+    folder = memory_folder(pid)
+    # An exiting process shows up in the root cgroup, so ``folder`` may be wrong.
+    if is_exiting(pid):
+        return earlier
+    if earlier is not None and earlier.folder == folder:
+        return replace(earlier, membership=membership)
+    return MemoryWatch(folder, _count_kills(folder), membership)
+
+
+def _read_membership(pid: int) -> bytes:
+    """Return the list of the cgroups of a process, or no bytes if it is gone."""
+    with contextlib.suppress(OSError), open(f"/proc/{pid}/cgroup", "rb", buffering=0) as file:
+        return file.read()
+    return b""
+
+
+def is_exiting(pid: int) -> bool:
+    """Return whether the process is gone or exiting.
+
+    The kernel then shows it in the root cgroup instead of its own.
+    """
+    try:
+        flags = read_process_stat(pid).flags
+    except OSError:
+        return True
+    return bool(flags & _PF_EXITING)
+
+
+def find_oom_evidence(before: MemoryWatch | None) -> str | None:
+    """Return the evidence for an out-of-memory kill since ``before``, or None if there was none.
+
+    The evidence is part of a sentence for the user.
+    """
+    if before is None or _count_kills(before.folder) <= before.kills:
+        return None
+    if before.folder is None:
+        return "the kernel killed a process on this machine for lack of memory while the rank ran"
+    limit = memory_limit(before.folder)
+    limit_text = (
+        "it has no memory limit"
+        if limit is None
+        else f"its memory limit is {limit / 2**20:.0f} MiB"
+    )
+    kill = f"the kernel killed a process in its cgroup {before.folder} for lack of memory"
+    return f"{kill}; {limit_text}"
+
+
+def memory_limit(folder: Path) -> int | None:
+    """Return the lowest limit, in bytes, of a cgroup and its parents."""
+    limits = []
+    while folder not in (resource_limits.ROOT, resource_limits.ROOT.parent):
+        for name in ("memory.max", "memory.limit_in_bytes"):
+            with contextlib.suppress(OSError, ValueError):
+                limits.append(int((folder / name).read_text()))
+        folder = folder.parent
+    return min((limit for limit in limits if limit < _NO_LIMIT), default=None)
+
+
+def _count_kills(folder: Path | None) -> int:
+    """Return how many processes the kernel has killed in a cgroup, or else on the machine."""
+    if folder is None:
+        return read_counter(VMSTAT, "oom_kill")
+    counter_files = ("memory.events", "memory.oom_control")  # of cgroup v2 and v1
+    return max(read_counter(folder / name, "oom_kill") for name in counter_files)

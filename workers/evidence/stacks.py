@@ -24,7 +24,7 @@ from pathlib import Path
 from textwrap import indent
 from typing import Any
 
-from keepstep.frameworks.pytorch.distributed.flight_recorder import ANSWER_S, ask_ranks
+from keepstep.frameworks.pytorch.flight_recorder import ANSWER_S, ask_ranks
 from keepstep.frameworks.registry import FRAMEWORKS
 from keepstep.protocol.node_files import read_job_text
 from keepstep.system.process_tree import list_descendants, read_process_state
@@ -38,7 +38,7 @@ from workers.evidence.activity import (
     waits_for_work,
     was_busy,
 )
-from workers.policy.diagnosis.collective_waits import is_overdue
+from workers.policy.diagnosis.hang_proof import is_overdue
 
 STACKS_S = 1.5  # time limit for py-spy
 # Observation time; a working thread is scheduled several times in it, even on a busy machine.
@@ -58,7 +58,7 @@ _OUTER_FRAMES = (
     "<frozen runpy>",
 )
 # These wrap calls of the script, in any of its threads.
-_TIMERS = ("keepstep/common/stopwatch.py", "keepstep/frameworks/pytorch/monitoring/timing.py")
+_TIMERS = ("keepstep/common/stopwatch.py", "keepstep/frameworks/pytorch/timing.py")
 ThreadDumps = list[dict[str, Any]]
 NOT_TAKEN: tuple[ThreadDumps, str] = (
     [],

@@ -1,1 +1,1 @@
-"""The files that a script writes itself: its outputs, its checkpoints and its working folder."""
+"""The files that a script writes itself: its outputs and its working folder."""

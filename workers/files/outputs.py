@@ -15,20 +15,20 @@ from typing import Annotated
 
 from pydantic import Field, TypeAdapter
 
-from keepstep.common.validation.file_paths import is_plain_path
+from keepstep.common.validation import is_plain_path
 from keepstep.state.tree import StateError
 from workers.contract.group_spec import GroupSpec
-from workers.files.script_files import resolve_name
 from workers.files.tree import (
     MAX_DEPTH,
     TickCallback,
     is_below,
     locate_file,
     read_unchanged,
+    resolve_name,
     walk_files,
 )
 from workers.storage.folders import LocalFolder, ReadableFolder, open_folder, read_small_file
-from workers.storage.owner import FolderOwner, check_ownership
+from workers.storage.records import FolderOwner, check_ownership
 
 FOLDER = "outputs"
 MANIFEST_BYTES = 64 << 20

@@ -1,26 +1,31 @@
-"""Checks whether this machine can be a node.
+"""Checks whether this machine can be a node, for `keepstep join` and `keepstep doctor`.
 
-`keepstep join` and `keepstep doctor` share these checks.
 Each check returns what it found, or raises AdmissionError. None changes the machine, and none waits
 without a limit.
 """
 
 from __future__ import annotations
 
+import os
 import platform
 import shutil
 import socket
 import subprocess
+import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass
 from importlib.metadata import version
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
 from keepstep.system.accelerators.vendors import NVIDIA, GpuVendor, detect_vendor
 from workers.health.child_client import ChildCallError, ProbeProcess
-from workers.network.tcp_ports import PortBlock
+from workers.health.probes.devices import RealDevice
+from workers.health.signals import list_unavailable_checks, misses_gpu_faults
+from workers.system.inherited_variables import INHERIT_ENV, list_withheld, matches_any
+from workers.system.network import PortBlock
 from workers.system.private_files import ownership_problem
 from workers.system.processes import SHM, TMP
 from workers.system.unix_users import users_parent
@@ -266,3 +271,54 @@ def check_ports(host: str, ports: list[int], source: str = "this machine") -> st
                 remedy,
             ) from None
     return f"{source} reaches {host}"
+
+
+PROBE_S = 20.0
+# Jobs have their own values for these, or no use for them.
+_NOT_MISSED = ("KEEPSTEP_*", "RAY_*", "HOME", "USER", "LOGNAME", "PWD", "OLDPWD", "SHLVL", "_")
+
+
+def examine_machine(gpus: int | None) -> list[Finding]:
+    """Run the checks that need no other machine.
+
+    ``gpus``: how many GPUs the node offers to jobs; None: all that it has.
+    """
+    return [
+        run_check("GPUs", check_gpus, gpus),
+        run_check("monitoring", check_monitoring, gpus),
+        run_check("variables", describe_withheld, os.environ),
+    ]
+
+
+def describe_withheld(variables: Mapping[str, str]) -> str:
+    """Name the variables that jobs do not inherit. Their values may be secret."""
+    names = [name for name in list_withheld(variables) if not matches_any(name, _NOT_MISSED)]
+    if not names:
+        return "none is withheld from jobs"
+    return (
+        f"jobs with a Unix user do not inherit {', '.join(names)}. "
+        f"To pass one on, add it to {INHERIT_ENV} on the node"
+    )
+
+
+def check_monitoring(gpus: int | None) -> str:
+    """Run the health monitor's probes once, and return a text on which checks cannot work here.
+
+    Raises AdmissionError only if the node offers GPUs and the monitor would miss their faults.
+    ``gpus``: how many GPUs the node offers to jobs; None: all that it has.
+    """
+    with closing(RealDevice(PROBE_S)) as device:
+        # Poll until every probe has answered, or has failed more than once.
+        while not device.is_complete:
+            device.poll(time.time())
+            time.sleep(0.05)
+    # Some checks need PyTorch, so pass whether it is installed.
+    unavailable = list_unavailable_checks(device.latest, find_spec("torch") is not None)
+    text = f"cannot check {'; '.join(unavailable)}" if unavailable else "all health checks can work"
+    if gpus != 0 and misses_gpu_faults(device.latest):
+        raise AdmissionError(
+            text,
+            "GPU faults go unseen: make sure that the driver works, "
+            "and let KeepStep's user read /dev/kmsg",
+        )
+    return text

@@ -13,10 +13,10 @@ from importlib.util import find_spec
 
 from keepstep.system.accelerators.vendors import NVIDIA, detect_vendor
 from workers.contract.health import CheckLevel, CheckResult, CheckStatus
-from workers.contract.machines import LOOPBACK
+from workers.contract.names import LOOPBACK
 from workers.health.child_client import ChildCallError, ProbeProcess
 from workers.health.rules import HealthConfig
-from workers.network.tcp_ports import PortBlock
+from workers.system.network import PortBlock
 
 # Functions in checks/suite.py.
 SOLO_CHECKS = ("launch", "matrix", "memory", "disk", "shared_memory", "storage", "gpu")

@@ -41,17 +41,15 @@ from workers.contract.health import (
 from workers.health import tracking
 from workers.health.check_runner import CheckRunner, Rendezvous
 from workers.health.child_client import ProbeProcess
-from workers.health.coverage import list_unavailable_checks
-from workers.health.gpu_drill import play_gpu_drill
 from workers.health.monitor_state import MonitorState, dump_monitor_state, load_monitor_state
 from workers.health.probes.devices import IDLE_MEMORY_PERCENT, RealDevice, RecordedDevice
 from workers.health.probes.spot import SpotWatcher
-from workers.health.recording import Recording, play_back_until
+from workers.health.recording import Recording, play_back_until, play_gpu_drill
 from workers.health.rules import HealthConfig
-from workers.health.signals import ProbeReading
+from workers.health.signals import ProbeReading, list_unavailable_checks
 from workers.health.site_commands import SiteCheck, SiteRepair
 from workers.health.tracking import HealthState
-from workers.network.tcp_ports import PortBlock
+from workers.system.network import PortBlock
 
 NO_ORDERS = MonitorOrders()
 

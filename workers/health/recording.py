@@ -1,15 +1,25 @@
-"""A recorded device: what NVML, the kernel log and the host say over time.
+"""PURE: faults that are only played: a recorded device, and the drill ``gpu``.
 
-Pure. docs/reference/node-health.md describes the file.
+A recording has what NVML, the kernel log and the host say over time. The drill is one line of the
+kernel log. Both go through the node's real rules with a state of their own, so they neither hide a
+real fault nor leave a trace.
 """
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
+from workers.contract.health import GPU_DRILL, Condition
 from workers.health.signals import ProbeReading
-from workers.health.tracking import KernelLogLine
+from workers.health.tracking import (
+    HealthPoll,
+    HealthRules,
+    HealthState,
+    KernelLogLine,
+    apply_poll,
+    list_conditions,
+)
 
 UPTIME_S = 86_400.0  # when playback starts, so that no rule is in its quiet time
 WHOLE_NODE = ("host", "clock", "driver")  # signals without a subject
@@ -111,3 +121,27 @@ def make_merge_patch(old: FrameValues, new: FrameValues) -> FrameValues:
         key: make_merge_patch(old.get(key, {}), value) if isinstance(value, dict) else value
         for key, value in changed.items()
     }
+
+
+PCI_ADDRESS = "0000:3b:00"
+XID_LINE = f"NVRM: Xid (PCI:{PCI_ADDRESS}): 79, GPU has fallen off the bus."
+REMEDY = "Nothing to do. The drill ends by itself."
+
+
+def play_gpu_drill(began_at: float, rules: HealthRules) -> list[Condition]:
+    """Return the conditions that ``rules`` raise if GPU 0 falls off the bus at ``began_at``."""
+    line = KernelLogLine(number=0, age_s=0.0, text=XID_LINE)
+    poll = HealthPoll(began_at, boot_id="", uptime_s=0.0, lines=[line])
+    state = apply_poll(HealthState(slots=(PCI_ADDRESS,)), poll, rules)
+    return [
+        replace(
+            condition,
+            # Its own subject keeps a real fault of GPU 0 from being taken for the drill's.
+            subject=f"{condition.subject} (drill)",
+            message=f"{condition.message} (drill)",
+            remedy=REMEDY,
+            latched=False,
+            drill=GPU_DRILL,
+        )
+        for condition in list_conditions(state, rules)
+    ]

@@ -23,11 +23,10 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from keepstep.common.validation.secret_masking import SecretMask, StreamMasker
-from workers.logs.fatal_lines import FatalLineBuffer
+from keepstep.common.secrets import SecretMask, StreamMasker
 from workers.logs.object_store import RemoteLogParts, RemoteLogs
+from workers.logs.parsing import FatalLineBuffer, render_lines, without_overwritten
 from workers.logs.parts import LogParts
-from workers.logs.progress_bars import render_lines, without_overwritten
 
 CHUNK = 1 << 18
 PIPE_BYTES = 1 << 20

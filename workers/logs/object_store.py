@@ -15,8 +15,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from workers.logs.parts import PART_BYTES, gap_mark
-from workers.logs.timestamps import RECORD, SUFFIX
+from workers.logs.parts import PART_BYTES, RECORD, SUFFIX, gap_mark
 from workers.storage.folders import open_folder
 
 SMALL_PART_BYTES = 512 << 10  # a part with its times ends after the write that reaches this size

@@ -1,11 +1,15 @@
-"""The log file of one rank: raw bytes in at most two parts, each with a file of times beside it.
+"""A rank's log on a disk: raw bytes in at most two parts, each with a file of times beside it.
 
 - A full part replaces the older one, ``<name>.1``, and a new one begins. Its first line says how
-  many bytes were dropped before.
-- A part is also full if the disk has less free space than the part takes. So dropping the older
-  part makes room.
-- If a new part cannot be created, the old ones stay unchanged.
+  many bytes were dropped before. If a new part cannot be created, the old ones stay unchanged.
+- A part is also full if the disk has less free space than the part takes.
 - A mark replaces bytes that storage did not accept, and gives their number.
+- Over all generations, a rank's logs take at most RANK_BYTES. We replace whole logs with a note,
+  the oldest first, but never the last two before the new generation.
+
+``<part>.times`` has one record per write, in the order of their offsets. A byte belongs to the last
+record that starts at or before it. If that record ends before the byte, or the file is missing, the
+byte has no time. Inside the log, a job's output could be mistaken for a time.
 """
 
 from __future__ import annotations
@@ -13,10 +17,49 @@ from __future__ import annotations
 import contextlib
 import errno
 import os
+import re
+import struct
+from bisect import bisect_right
+from collections.abc import Iterator, Sequence
 from pathlib import Path
+from typing import IO
 
-from workers.logs.timestamps import RECORD, SUFFIX
+import numpy as np
+
 from workers.storage.folders import LocalFolder
+
+SUFFIX = ".times"
+RECORD = struct.Struct("<qqq")  # offset in the part, number of bytes, Unix nanoseconds
+
+
+def read_times(file: IO[bytes], offsets: Sequence[int]) -> list[int]:
+    """Return when the byte at each of the ascending ``offsets`` was printed.
+
+    The times are Unix nanoseconds, and 0 for a byte that has none.
+    """
+    record_count = file.seek(0, os.SEEK_END) // RECORD.size
+
+    def read_start_of_record(index: int) -> int:
+        file.seek(index * RECORD.size)
+        return int.from_bytes(file.read(8), "little")
+
+    def find_record(offset: int) -> int:
+        return max(0, bisect_right(range(record_count), offset, key=read_start_of_record) - 1)
+
+    first = find_record(offsets[0])
+    last = find_record(offsets[-1])
+    # A job can write anything into this file, so we read at most one record for each byte.
+    wanted_count = 1 + max(0, min(last - first, offsets[-1] - offsets[0]))
+    file.seek(first * RECORD.size)
+    data = file.read(RECORD.size * wanted_count)
+    whole_records = data[: len(data) - len(data) % RECORD.size]
+    # An empty record in front catches the offsets that come before the first real one.
+    records = np.frombuffer(bytes(RECORD.size) + whole_records, "<i8").reshape(-1, 3)
+    record_of_offset = np.searchsorted(records[:, 0], offsets, side="right") - 1
+    # A record is three int64: the offset of a write, its length in bytes, and its time.
+    starts, lengths, times = records[record_of_offset].T
+    return list(np.where(offsets - starts < lengths, times, 0).tolist())
+
 
 PART_BYTES = 64 << 20  # with its times
 MIN_PART_BYTES = 1 << 20  # per part, however small the disk is
@@ -172,3 +215,68 @@ class LogParts:
         self._dropped_bytes = dropped
         self._older_mark_bytes = self._newest_mark_bytes
         self._newest_mark_bytes = mark_bytes
+
+
+RANK_BYTES = 8 * PART_BYTES  # four generations with both parts full
+CHECK_BYTES = 1 << 20  # of new output between two checks
+REMOVED_NOTE = (
+    f"[keepstep: this log was removed, because the logs of a rank may take {RANK_BYTES >> 20} MiB "
+    "in total]\n"
+).encode()
+
+
+class RetentionSchedule:
+    """Decides when to run ``remove_old_logs``.
+
+    That function looks at every earlier generation. If it ran at each launch, each recovery would
+    be slower than the one before.
+    """
+
+    def __init__(self) -> None:
+        self._ranks: Sequence[int] = ()
+        self._printed_bytes = 0
+
+    def take_turn(self, ranks: Sequence[int], printed_bytes: int) -> bool:
+        """Return whether to run ``remove_old_logs`` now. If so, remember this check.
+
+        A check is due if the node's ``ranks`` have changed since the last one, or have printed
+        CHECK_BYTES since. ``printed_bytes``: all that this node's ranks have printed so far.
+        """
+        if ranks == self._ranks and printed_bytes - self._printed_bytes < CHECK_BYTES:
+            return False
+        self._ranks = ranks
+        self._printed_bytes = printed_bytes
+        return True
+
+
+def remove_old_logs(home: Path, ranks: Sequence[int], generation: int) -> None:
+    """Make room in the job's folder ``home`` for the logs of ``generation``. Raises OSError."""
+    generations = _list_generations(LocalFolder(home).child("logs"))
+    earlier = [(number, folder) for number, folder in generations if number < generation]
+    earlier.sort(key=lambda pair: pair[0], reverse=True)  # the newest first
+    for rank in ranks:
+        # A log has at most two parts, and the new generation may fill both. The rest of the budget
+        # is large enough for the two newest earlier logs, so those always stay.
+        remaining_bytes = RANK_BYTES - 2 * PART_BYTES
+        log = f"rank-{rank}.log"
+        # Beside a log lie its times, and its older part ".1" with that part's times.
+        companion_files = [log + suffix for suffix in (SUFFIX, f".1{SUFFIX}", ".1")]
+        for _, folder in earlier:
+            size = sum(folder.size(name) or 0 for name in (log, *companion_files))
+            remaining_bytes -= size
+            # A log that is no larger than our note has already been removed, or would free nothing.
+            if remaining_bytes < 0 and size > len(REMOVED_NOTE):
+                with folder.open(f"{log}.new", "wb") as new:
+                    new.write(REMOVED_NOTE)
+                for companion in companion_files:
+                    folder.remove(companion)
+                # A new inode tells readers that the old log is gone.
+                folder.rename(f"{log}.new", log)
+
+
+def _list_generations(logs: LocalFolder) -> Iterator[tuple[int, LocalFolder]]:
+    """Yield the number and the folder of each generation's logs, over all attempts."""
+    for attempt in map(logs.child, logs.folders()):
+        for name in attempt.folders():
+            if re.fullmatch(r"g\d+", name):
+                yield int(name[1:]), attempt.child(name)

@@ -28,20 +28,18 @@ from typing import NamedTuple, TypeVar
 import numpy as np
 
 from keepstep.protocol.status_page import MAX_STEP
-from keepstep.run.reporting.metric_buffer import MAX_NAMES
+from keepstep.run.metric_buffer import MAX_NAMES
 from workers.metrics.segment import (
     MAX_POINTS,
     DamagedSegmentError,
     SegmentContents,
-    decode_segment,
-    encode_segment,
-    summarize_metrics,
-)
-from workers.metrics.series import (
     SeriesArray,
     SeriesDownsampler,
     choose_level,
+    decode_segment,
+    encode_segment,
     slice_series,
+    summarize_metrics,
 )
 from workers.storage.folders import RemoteFolder, StoredFile, open_folder
 

@@ -24,7 +24,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from keepstep.protocol.node_files import NodeFiles, open_job_file
-from keepstep.run.reporting.metric_buffer import (
+from keepstep.run.metric_buffer import (
     CAPACITY,
     FIRST_STEP,
     FREED,
@@ -37,8 +37,7 @@ from keepstep.run.reporting.metric_buffer import (
     VALUES_AT,
 )
 from workers.metrics.history import SegmentStore
-from workers.metrics.segment import LATEST, MAX_POINTS
-from workers.metrics.series import SeriesArray, build_series
+from workers.metrics.segment import LATEST, MAX_POINTS, SeriesArray, build_series
 
 _log = logging.getLogger(__name__)
 FLUSH_S = 1.0

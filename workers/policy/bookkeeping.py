@@ -5,7 +5,8 @@ from __future__ import annotations
 from dataclasses import replace
 
 from workers.policy.accounting import set_preparing, update_time_account
-from workers.policy.checkpoints.checkpointing import apply_task_results, decide_checkpointing
+from workers.policy.active_nodes import update_membership
+from workers.policy.checkpointing import apply_task_results, decide_checkpointing
 from workers.policy.diagnosis.protection import remember_protection, warn_if_started_over
 from workers.policy.diagnosis.rank_progress import (
     follow_reporting,
@@ -15,14 +16,12 @@ from workers.policy.diagnosis.rank_progress import (
 from workers.policy.integrity.replicas import compare_replicas
 from workers.policy.integrity.rollback import finish_rollback
 from workers.policy.integrity.verification import complete_incidents, judge_resume
-from workers.policy.membership.active_nodes import update_membership
-from workers.policy.model.actions import ReleaseNode
-from workers.policy.model.checkpoint_actions import CheckpointTask
+from workers.policy.model.actions import CheckpointTask, ReleaseNode
 from workers.policy.model.group import Group, GroupDecision
 from workers.policy.model.observation import AgentEvent, GroupObservation, list_rank_reports
 from workers.policy.model.states import Ended
 from workers.policy.recovery.node_faults import add_own_faults
-from workers.policy.recovery.node_shutdowns import follow_shutdowns
+from workers.policy.recovery.planned_moves import follow_shutdowns
 from workers.policy.recovery.rehearsal import record_restart
 
 

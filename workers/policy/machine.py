@@ -29,12 +29,6 @@ from keepstep.protocol.reasons import Reason
 from workers.contract.group_spec import grace_period
 from workers.contract.messages import Outcome, RankReport
 from workers.policy.bookkeeping import add_background_work, record_news
-from workers.policy.checkpoints.final_checkpoint import (
-    SaveInProgress,
-    SaveOver,
-    mark_save_as_tried,
-    save_final_checkpoint,
-)
 from workers.policy.diagnosis.rank_progress import mark_ended_if_raised
 from workers.policy.diagnosis.verdict import OUR_BUG
 from workers.policy.endings import (
@@ -43,8 +37,16 @@ from workers.policy.endings import (
     end_after_grace,
     end_idle_group,
     find_end_time,
+    must_vacate,
     needs_save,
     settle_ending,
+    settle_vacate,
+)
+from workers.policy.final_checkpoint import (
+    SaveInProgress,
+    SaveOver,
+    mark_save_as_tried,
+    save_final_checkpoint,
 )
 from workers.policy.integrity.divergence import handle_divergence
 from workers.policy.integrity.replicas import repair_replicas
@@ -64,33 +66,31 @@ from workers.policy.model.states import (
     Terminating,
     Training,
 )
-from workers.policy.preemption import must_vacate, settle_vacate
 from workers.policy.recovery import readiness
 from workers.policy.recovery.budget import RESTARTS_FORBIDDEN
-from workers.policy.recovery.completion import check_completion
 from workers.policy.recovery.node_replacement import (
     await_active_nodes,
     blame_unusable_nodes,
     can_train_on,
     must_save_first,
 )
-from workers.policy.recovery.node_shutdowns import must_save_now
 from workers.policy.recovery.planned_moves import (
     finish_move,
     has_checkpoint_work,
     have_paused,
+    must_save_now,
     plan_move,
 )
-from workers.policy.recovery.rank_failures import (
+from workers.policy.recovery.rank_watch import (
+    check_completion,
     check_exits,
     check_nodes,
     check_state,
     watch_progress,
 )
+from workers.policy.recovery.readiness import await_storage
 from workers.policy.recovery.rehearsal import add_rehearsal_kill, stop_after_rehearsal
-from workers.policy.recovery.restore_choice import Launch, choose_restore
-from workers.policy.recovery.state_wait import await_ranks, await_state
-from workers.policy.recovery.storage_wait import await_storage
+from workers.policy.recovery.restore_choice import Launch, await_ranks, await_state, choose_restore
 
 Ranks = tuple[RankReport, ...]
 

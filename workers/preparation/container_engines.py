@@ -11,7 +11,7 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import PurePath
 
-from keepstep.system.accelerators.confinement import GPU_VARIABLES
+from keepstep.system.accelerators.vendors import GPU_VARIABLES
 
 PODMAN, DOCKER, APPTAINER = ENGINES = ("podman", "docker", "apptainer")
 # Variables of the node.

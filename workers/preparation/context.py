@@ -19,8 +19,8 @@ from concurrent import futures
 from functools import cached_property
 from pathlib import Path
 
-from keepstep.common.validation.env_expansion import VariableExpansion
-from keepstep.common.validation.secret_masking import SecretMask
+from keepstep.common.env_expansion import VariableExpansion
+from keepstep.common.secrets import SecretMask
 from workers.contract.group_spec import GroupSpec
 from workers.contract.names import PREPARATION_LOGS
 from workers.preparation.cache import ROOT, CacheEntry, NodeCache

@@ -33,7 +33,7 @@ from keepstep.frameworks.site.sitecustomize import PATH_LINE
 from keepstep.protocol.node_files import read_job_text
 from keepstep.protocol.sanitizing import cut_text
 from workers.contract.group_spec import RuntimeSpec
-from workers.preparation import bundle, lock
+from workers.preparation import lock, working_dir
 from workers.preparation.cache import set_writable
 from workers.preparation.context import CannotPrepare, PreparationContext, UnusableJob
 from workers.preparation.image import ImagePython, open_image
@@ -234,7 +234,7 @@ def _build_environment(
     code = folder / "code"
     code.mkdir()
     end_search_at(folder)  # uv must not take settings from the folders above
-    bundle.unpack_bundle(preparation.spec.bundle_url, code, locked.sources)
+    working_dir.unpack_bundle(preparation.spec.bundle_url, code, locked.sources)
     uv.run(
         "venv",
         "--quiet",

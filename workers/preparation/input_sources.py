@@ -1,13 +1,13 @@
 """The kinds of inputs: how each lists its files, and how it copies them.
 
 An input on a disk is read *in place*. Uploads and inputs in object stores are copied to the node.
-A *listing* has the size and the version of each file, by its relative path.
-
-Listing and copying raise UnusableJob and errors of storage.
+A *listing* has the size and the version of each file, by its relative path. It follows links, as a
+program that reads the files would. Listing and copying raise UnusableJob and errors of storage.
 """
 
 from __future__ import annotations
 
+import gzip
 import hashlib
 import json
 import os
@@ -20,14 +20,104 @@ from typing import Any, Protocol
 import fsspec
 import xxhash
 
+from keepstep.common.validation import find_file_above
 from keepstep.protocol.node_files import open_job_file
 from keepstep.state.tree import StateError
 from workers.contract.group_spec import InputSpec
 from workers.files.outputs import read_manifest
 from workers.preparation.context import UnusableJob
-from workers.preparation.folder_walk import walk_files
-from workers.preparation.input_listing import InputListing
 from workers.storage.folders import CHUNK, local_path, open_folder, read_small_file
+
+
+def walk_files(top: Path) -> Iterator[tuple[str, os.stat_result]]:
+    """Yield the relative path and the status of each regular file.
+
+    If ``top`` is a file, yield its name. Raises OSError.
+    """
+    if top.is_file():
+        yield top.name, top.stat()
+    else:
+        yield from _walk_folder(str(top), "", frozenset())
+
+
+def _walk_folder(
+    folder: str,
+    prefix: str,
+    ancestor_inodes: frozenset[tuple[int, int]],
+) -> Iterator[tuple[str, os.stat_result]]:
+    """Yield (``prefix`` + relative path, status) for each file below ``folder``, in name order.
+
+    ``ancestor_inodes`` has the (device, inode) of each folder that we have entered on the way here,
+    so that a circular link ends the descent. Only regular files count.
+    """
+    info = os.stat(folder)
+    inode = (info.st_dev, info.st_ino)
+    if inode in ancestor_inodes:  # a link leads back up
+        return
+    with os.scandir(folder) as listed:
+        entries = sorted(listed, key=lambda entry: entry.name)
+    for entry in entries:
+        if entry.is_dir():
+            yield from _walk_folder(entry.path, f"{prefix}{entry.name}/", ancestor_inodes | {inode})
+        elif entry.is_file():
+            yield prefix + entry.name, entry.stat()
+
+
+MAX_PATH = 4096  # characters; Linux allows as many bytes
+InputListing = dict[str, tuple[int, str]]  # bytes and version, by relative path
+
+
+def encode_listing(listing: InputListing) -> bytes:
+    """Return the listing as gzipped JSON. Equal listings give equal bytes."""
+    return gzip.compress(json.dumps(listing, sort_keys=True).encode(), compresslevel=1, mtime=0)
+
+
+def decode_listing(data: bytes) -> InputListing:
+    return {
+        path: (size, version) for path, (size, version) in json.loads(gzip.decompress(data)).items()
+    }
+
+
+def describe_difference(before: InputListing, now: InputListing) -> str | None:
+    """Name the first file that differs, and count the others. None if the listings are equal."""
+    paths = [path for path in before.keys() | now.keys() if before.get(path) != now.get(path)]
+    if not paths:
+        return None
+    path = min(paths)
+    if path not in before:
+        change = "is new"
+    elif path not in now:
+        change = "is gone"
+    else:
+        old_size, old_version = before[path]
+        new_size, new_version = now[path]
+        if new_size != old_size:
+            change = f"has {new_size} bytes instead of {old_size}"
+        else:
+            change = f"has the version {new_version} instead of {old_version}"
+    text = f"{path!r} {change}"
+    other_count = len(paths) - 1
+    if other_count == 1:
+        text += ", and 1 more file differs"
+    elif other_count > 1:
+        text += f", and {other_count} more files differ"
+    return text
+
+
+def check_paths(files: Mapping[str, object]) -> None:
+    """Raise ValueError unless all keys can be the paths of files in one folder."""
+    for path in files:
+        if len(path) > MAX_PATH:
+            raise ValueError(
+                f"the path of the file {path[:60]!r}... has more than {MAX_PATH} characters; "
+                "shorten it"
+            )
+        if any(name in ("", ".", "..") or "\0" in name for name in path.split("/")):
+            raise ValueError(f"{path!r} cannot be the name of a file in a folder")
+        folder = find_file_above(path, files)
+        if folder is not None:
+            raise ValueError(f"{folder!r} is both a file and a folder")
+
 
 # Is called with the bytes that have arrived; raises to end the copy.
 ByteCallback = Callable[[int], None]

@@ -30,7 +30,7 @@ from functools import partial
 from pathlib import Path
 from typing import TypeVar
 
-from keepstep.common.formatting.units import format_mib_or_gib
+from keepstep.common.formatting import format_mib_or_gib
 from keepstep.protocol.node_files import read_job_text
 from workers.contract.group_spec import InputSpec
 from workers.preparation.cache import ROOT, set_writable
@@ -41,16 +41,18 @@ from workers.preparation.context import (
     PreparationContext,
     UnusableJob,
 )
-from workers.preparation.folder_walk import walk_files
-from workers.preparation.input_listing import (
+from workers.preparation.input_mounts import list_link_targets
+from workers.preparation.input_sources import (
+    CopyTask,
     InputListing,
+    InputSource,
     check_paths,
     decode_listing,
     describe_difference,
     encode_listing,
+    open_input_source,
+    walk_files,
 )
-from workers.preparation.input_mounts import list_link_targets
-from workers.preparation.input_sources import CopyTask, InputSource, open_input_source
 from workers.storage.folders import LocalFolder, Untrusted, open_folder
 from workers.system.background import start_thread
 from workers.system.descriptors import descriptor_path

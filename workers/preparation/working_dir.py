@@ -1,27 +1,100 @@
-"""Makes a rank's working directory by unpacking the code bundle in the job's folder.
+"""Reads the bundle, the zip with a job's code, and unpacks it as the ranks' working directory.
 
 The directory appears completely or not at all: we unpack beside it, then rename. Other nodes and
-later attempts reuse it, with everything that the script has written there.
+later attempts reuse it, with everything that the script has written there. The server has checked
+the bundle's entries, and zipfile never writes outside of the target.
 """
 
 from __future__ import annotations
 
 import contextlib
+import hashlib
 import os
+import shutil
+import tempfile
 import uuid
-from collections.abc import Iterable, Mapping, Sequence
+import zipfile
+import zlib
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
+from typing import IO
 
-from workers.files.script_files import UNPACKED
-from workers.files.tree import locate_file, walk_files
-from workers.preparation.bundle import unpack_bundle
+from workers.files.tree import UNPACKED, locate_file, walk_files
 from workers.preparation.context import CannotPrepare, UnusableJob
-from workers.storage.folders import LocalFolder, local_path
-from workers.storage.refusal import explain_refusal
+from workers.storage.folders import LocalFolder, explain_refusal, local_path
 from workers.system.descriptors import descriptor_path
 from workers.system.private_files import explain_planted, make_private, make_storage_folder
 from workers.system.processes import USERS_TMP
 from workers.system.unix_users import user_folder
+
+EVERYTHING = (".",)
+
+
+def open_bundle(source: Path | IO[bytes]) -> zipfile.ZipFile:
+    """Open a bundle for reading.
+
+    Info-ZIP writes names in UTF-8 without saying so, and zipfile would garble them.
+    """
+    try:
+        return zipfile.ZipFile(source, metadata_encoding="utf-8")
+    except UnicodeDecodeError:
+        return zipfile.ZipFile(source)
+
+
+@contextlib.contextmanager
+def _open_entries(
+    url: str | None, paths: Collection[str]
+) -> Iterator[list[tuple[zipfile.ZipFile, zipfile.ZipInfo]]]:
+    """Open the bundle, and yield its entries at or below ``paths``, each with the open bundle.
+
+    A bundle in an object store is downloaded first. Raises UnusableJob, OSError.
+    """
+    if url is None or not paths:
+        yield []
+        return
+    try:
+        with contextlib.ExitStack() as stack:
+            source: Path | IO[bytes] | None = local_path(url)
+            if source is None:
+                import fsspec
+
+                source = stack.enter_context(tempfile.TemporaryFile())
+                with fsspec.open(url, "rb") as remote:
+                    shutil.copyfileobj(remote, source)
+            bundle = stack.enter_context(open_bundle(source))
+            folders = tuple(f"{path}/" for path in paths)
+            yield [
+                (bundle, entry)
+                for entry in bundle.infolist()
+                if "." in paths or f"{entry.filename}/".startswith(folders)
+            ]
+    except (zipfile.BadZipFile, zlib.error, EOFError, RuntimeError) as error:
+        raise UnusableJob(f"cannot unpack the bundle: {error}") from error
+
+
+def unpack_bundle(url: str | None, into: Path, paths: Collection[str] = EVERYTHING) -> None:
+    """Unpack the files at or below ``paths``, with their modes. Raises UnusableJob, OSError."""
+    with _open_entries(url, paths) as entries:
+        for bundle, entry in entries:
+            target = Path(bundle.extract(entry, into))
+            mode = (entry.external_attr >> 16) & 0o777  # zip keeps Unix modes in the upper bits
+            # Mode 0 means that the zip has stored none. The owner may always read and write.
+            if mode and target.is_file():
+                os.chmod(target, mode | 0o600)
+
+
+def hash_bundle_paths(url: str | None, paths: Collection[str]) -> str:
+    """Return a SHA-256 of what ``unpack_bundle`` would write. Raises like it."""
+    total_hash = hashlib.sha256()
+    with _open_entries(url, paths) as entries:
+        for bundle, entry in sorted(entries, key=lambda pair: pair[1].filename):
+            with bundle.open(entry) as file:
+                content_hash = hashlib.file_digest(file, "sha256").digest()  # type: ignore[arg-type]
+            total_hash.update(
+                repr((entry.filename, entry.external_attr >> 16, content_hash)).encode()
+            )
+    return total_hash.hexdigest()
+
 
 PLACEHOLDERS = (".gitkeep", ".gitignore", ".keep")  # they only make git keep a folder
 

@@ -29,8 +29,8 @@ from typing import TypeVar
 import xxhash
 
 from keepstep.protocol.node_files import open_job_file
-from keepstep.snapshot.formats.blocks import BLOCK, matches_checksums
-from keepstep.snapshot.formats.slots import (
+from keepstep.snapshot.layout import BLOCK, matches_checksums
+from keepstep.snapshot.slots import (
     COMPLETE,
     NOTHING,
     OWN_ONLY,

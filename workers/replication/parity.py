@@ -1,16 +1,13 @@
-"""Protect the own state of a group's other nodes: pull one stripe from each, and keep their XOR.
+"""Protects other nodes' rank-local state: pulls a stripe from each, and keeps their XOR.
 
-A parity file belongs to one local rank. Each of its rows is the XOR of one block of each stripe.
+``parity_file`` has the format. Each row of a file is the XOR of one block of each stripe.
 
 - Every block is verified before it enters a row. So a snapshot that is damaged or overwritten
   meanwhile fails, and gives no parity.
 - A row stays as it is if its blocks have the same checksums as when the file was last written. Each
   write verifies some of these rows.
-
-The own state is a rank's rank-local part. It is cut into as many stripes as its parity group has
-other nodes. A rank's description has the checksums of its blocks. The head is a parity file's
-header. ``interrupt`` ends the writer for good, so each step that opens or completes a file checks
-for that under the lock.
+- ``interrupt`` ends the writer for good, so each step that opens or completes a file checks for
+  that under the lock.
 """
 
 from __future__ import annotations
@@ -19,6 +16,7 @@ import contextlib
 import gc
 import os
 import threading
+import time
 from collections.abc import Collection, Iterator, Sequence
 from concurrent import futures
 from dataclasses import dataclass, replace
@@ -27,25 +25,52 @@ from pathlib import Path
 import xxhash
 
 from keepstep.protocol.node_files import NodeFiles, open_job_file
-from keepstep.snapshot.formats.blocks import BLOCK, CHECKSUM_BYTES
-from keepstep.snapshot.formats.slots import COMPLETE, SectionKind, SlotHeader
+from keepstep.snapshot.layout import BLOCK, CHECKSUM_BYTES
+from keepstep.snapshot.slots import COMPLETE, SectionKind, SlotHeader
 from keepstep.state.tree import StateError
 from workers.contract.agent_messages import ParityMember
-from workers.replication.channel import PeerChannel
-from workers.replication.pacing import LinkPacer
 from workers.replication.parity_file import (
     HEAD,
     ParityFile,
     ParityHeader,
+    ParityStripe,
+    ReadRows,
     drop_parity,
     iter_parity_files,
+    lower_thread_priority,
     read_description,
     read_parity_header,
     row_offset,
+    xor_into,
 )
+from workers.replication.peer_port import PeerChannel
 from workers.replication.sources import ReadRange, SectionAddress, SnapshotFound
-from workers.replication.stripes import ParityStripe, ReadRows, lower_thread_priority, xor_into
 from workers.system.background import start_thread
+
+MAX_PAUSE_S = 5.0  # the other end closes a connection that is idle for much longer
+
+
+class LinkPacer:
+    """Leaves half of the link's time to others, such as heartbeats, storage and collectives.
+
+    After each transfer, no thread begins another for as long as that one took. This needs no
+    knowledge of the link's speed, and parity backs off when others slow it down. The receiver does
+    the pacing, so that no bytes wait in buffers during a pause.
+    """
+
+    def __init__(self) -> None:
+        self._resume_at = 0.0
+
+    @contextlib.contextmanager
+    def transfer(self) -> Iterator[None]:
+        """Wait for the end of the pause. The block must request its bytes, and receive them all."""
+        while (pause_s := self._resume_at - time.monotonic()) > 0:
+            time.sleep(pause_s)
+        started_at = time.monotonic()
+        yield
+        now = time.monotonic()
+        self._resume_at = max(self._resume_at, now + min(now - started_at, MAX_PAUSE_S))
+
 
 SCRUB = 32  # a row that never changes is verified once in this many writes of its file
 BATCH_ROWS = 16  # in one request; the link is free for others between two

@@ -1,4 +1,8 @@
-"""Parity in shared memory: its format, and how agents list, write and drop it.
+"""The format of parity: how snapshots are cut into stripes, and the files that hold their XOR.
+
+A rank's own arrays are cut into as many stripes as its parity group has other nodes. With n
+stripes, block b is in stripe b % n, in row b // n. So weights that change spread over all stripes,
+in the same rows on all ranks. Blocks that are short or missing count as filled with zeros.
 
 A node has one or two files ``parity-<local rank>-<slot>`` for each local rank of its group:
 [4096-byte head][rows][checksums of the rows][own descriptions of the covered ranks]. A row is the
@@ -11,8 +15,9 @@ from __future__ import annotations
 import contextlib
 import errno
 import os
+import threading
 from collections import defaultdict
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from io import FileIO
 from pathlib import Path
@@ -21,13 +26,104 @@ import xxhash
 from pydantic import TypeAdapter
 
 from keepstep.protocol.node_files import NodeFiles, open_job_file
-from keepstep.snapshot.formats.blocks import BLOCK, CHECKSUM_BYTES
-from keepstep.snapshot.formats.slots import SlotHeader
+from keepstep.snapshot.layout import BLOCK, CHECKSUM_BYTES
+from keepstep.snapshot.slots import SectionKind, SlotHeader
 from keepstep.snapshot.writing.slot_file import SPARE, padded_size
-from keepstep.system.free_memory import MARGIN, free_bytes
+from keepstep.system.resource_limits import MARGIN, free_bytes
 from keepstep.system.shared_memory import map_populated
 from workers.contract.agent_messages import HeldParity
-from workers.replication.stripes import ParityStripe
+from workers.replication.peer_port import PeerChannel, PeerServer
+from workers.replication.sources import MemorySource, SectionAddress, SnapshotFound, list_extents
+
+# A third of a rank's share of a full CPU; with less, a thread that holds the GIL would stall its
+# agent.
+NICENESS = 5
+
+
+@dataclass(frozen=True)
+class ParityStripe:
+    """Stripe ``number`` of ``count`` of the own arrays in the snapshot with ``header``."""
+
+    header: SlotHeader
+    number: int
+    count: int
+
+    @property
+    def address(self) -> SectionAddress:
+        return SectionAddress(
+            self.header.step, self.header.world_size, self.header.rank, SectionKind.OWN
+        )
+
+    @property
+    def row_count(self) -> int:
+        """The number of blocks in this stripe."""
+        return len(range(self.start(0), self.header.own_arrays, self.count * BLOCK))
+
+    def start(self, row: int) -> int:
+        """Return the offset of a row's block in the image."""
+        return (row * self.count + self.number) * BLOCK
+
+    def size(self, row: int) -> int:
+        """Return the bytes of a row's block; 0 after the end of the image."""
+        return max(0, min(BLOCK, self.header.own_arrays - self.start(row)))
+
+    def checksum(self, row: int, description: bytes) -> bytes:
+        """Return the checksum of a row's block, or no bytes if the image ends before it.
+
+        The snapshot's ``description`` begins with the checksums of all blocks.
+        """
+        offset = self.start(row) // BLOCK * CHECKSUM_BYTES
+        return description[offset : offset + CHECKSUM_BYTES] if self.size(row) else b""
+
+
+@dataclass(frozen=True)
+class ReadRows:
+    """A request for blocks of a stripe.
+
+    The answer is ``SnapshotFound``, then the blocks. ``urgent``: no rank trains until it is
+    answered.
+    """
+
+    stripe: ParityStripe
+    rows: Sequence[int]
+    urgent: bool
+
+
+def serve_stripes(peer_server: PeerServer, memory: MemorySource) -> None:
+    """Let the other nodes of the group read stripes from ``memory``."""
+
+    def answer(request: ReadRows, channel: PeerChannel) -> None:
+        stripe = request.stripe
+        # Ranks wait for an urgent request, which rebuilds lost state. Any other request yields the
+        # CPU to training.
+        if not request.urgent:
+            lower_thread_priority()
+        with memory.opened(stripe.address) as (file, header):
+            blocks = [  # each lies within the image, and so is a single extent
+                list_extents(header, SectionKind.OWN, stripe.start(row), stripe.size(row))[0]
+                for row in request.rows
+                if stripe.size(row)
+            ]
+            channel.send(SnapshotFound(header))
+            for offset, size in blocks:
+                channel.send_file(file, offset, size)
+
+    peer_server.handle(ReadRows, answer)
+
+
+def xor_into(target: memoryview, other: memoryview) -> None:
+    """XOR ``other`` into the start of ``target``, without the GIL."""
+    import numpy as np  # imported late, because most agents never need it
+
+    into = np.frombuffer(target[: len(other)], np.uint8)
+    np.bitwise_xor(into, np.frombuffer(other, np.uint8), out=into)
+
+
+def lower_thread_priority() -> None:
+    """Let training go before this thread, until it ends."""
+    with contextlib.suppress(OSError):  # the process is even nicer
+        os.setpriority(os.PRIO_PROCESS, threading.get_native_id(), NICENESS)
+
 
 HEAD = 4096
 

@@ -19,19 +19,20 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from keepstep.protocol.peer_address import PeerAddress
-from keepstep.snapshot.formats.blocks import BLOCK
-from keepstep.snapshot.formats.slots import SectionKind, SlotHeader
+from keepstep.snapshot.layout import BLOCK
+from keepstep.snapshot.slots import SectionKind, SlotHeader
 from keepstep.state.tree import StateError
-from workers.replication.channel import PeerChannel
 from workers.replication.parity_file import (
     ParityHeader,
+    ParityStripe,
+    ReadRows,
     iter_parity_files,
     read_description,
     row_offset,
+    xor_into,
 )
-from workers.replication.peer_server import PeerServer
+from workers.replication.peer_port import PeerChannel, PeerServer
 from workers.replication.sources import BufferFiller, SectionAddress, SnapshotFound, list_extents
-from workers.replication.stripes import ParityStripe, ReadRows, xor_into
 
 
 @dataclass(frozen=True)

@@ -32,8 +32,7 @@ from pydantic import StringConstraints
 
 from keepstep.protocol.node_files import NodeFiles
 from keepstep.protocol.peer_address import PeerAddress
-from keepstep.snapshot.formats.slots import SlotHeader, map_slot, view_slot
-from keepstep.snapshot.reading.remote_shards import (
+from keepstep.snapshot.remote_shards import (
     DESCRIPTION,
     FRAME,
     SUMMARY,
@@ -46,11 +45,11 @@ from keepstep.snapshot.reading.remote_shards import (
     parse_description,
     short_socket_path,
 )
-from keepstep.snapshot.reading.resize_summary import summarize_rank
+from keepstep.snapshot.resize_summary import summarize_rank
+from keepstep.snapshot.slots import SlotHeader, map_slot, view_slot
 from keepstep.state.tree import StateError
-from workers.replication.channel import PeerChannel
 from workers.replication.fetcher import RETRY_S, UNREACHABLE_S
-from workers.replication.peer_server import PeerServer
+from workers.replication.peer_port import PeerChannel, PeerServer
 
 DESCRIPTIONS = 64  # of old ranks; several new ranks may ask for one
 SUMMARIES = 8192  # every node asks for them

@@ -26,8 +26,8 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
-from keepstep.protocol.round_files import RoundVerdict
-from keepstep.snapshot.formats.slots import SlotHeader
+from keepstep.protocol.node_files import RoundVerdict
+from keepstep.snapshot.slots import SlotHeader
 from keepstep.snapshot.writing.admission import SPARE_COPY_BYTES
 from keepstep.snapshot.writing.slot_rule import pending_step
 

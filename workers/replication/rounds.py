@@ -22,15 +22,13 @@ from concurrent.futures import Future
 from dataclasses import dataclass
 from pathlib import Path
 
-from keepstep.protocol.node_files import NodeFiles
+from keepstep.protocol.node_files import NodeFiles, RoundFiles
 from keepstep.protocol.peer_address import PeerAddress
-from keepstep.protocol.round_files import RoundFiles
-from keepstep.snapshot.formats.slots import SlotHeader, iter_headers
+from keepstep.snapshot.slots import SlotHeader, iter_headers
 from keepstep.snapshot.writing.admission import check_parity_capacity
 from keepstep.state.tree import StateError
-from workers.replication.channel import PeerChannel
 from workers.replication.parity import DamagedStripeError, ParityWriter
-from workers.replication.peer_server import PeerServer
+from workers.replication.peer_port import PeerChannel, PeerServer
 from workers.replication.round_rules import (
     RoundRequest,
     RoundResponse,

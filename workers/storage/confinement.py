@@ -23,7 +23,7 @@ from pathlib import Path
 from keepstep.state.tree import StateError
 from workers.contract.names import JOB
 from workers.system.descriptors import HANDLE, closing_fd, descriptor_path, mount_id, open_resolved
-from workers.system.file_rights import FileUser, file_rights_of, has_chosen_rights
+from workers.system.unix_users import FileUser, file_rights_of, has_chosen_rights
 
 # Takes a job's id. Returns None if the job has no Unix user. Raises OSError.
 UserLookup = Callable[[str], FileUser | None]

@@ -1,1 +1,1 @@
-"""One machine's processes, files, users, clocks and Ray settings."""
+"""One machine's processes, files, users, network, clocks and Ray settings."""

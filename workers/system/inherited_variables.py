@@ -9,7 +9,7 @@ import re
 from collections.abc import Iterable, Mapping
 from fnmatch import fnmatchcase
 
-from keepstep.common.validation.secret_detection import has_url_secret
+from keepstep.common.secrets import has_url_secret
 from workers.contract.health import SITE_COMMANDS
 from workers.system.ray_token import TOKEN
 

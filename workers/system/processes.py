@@ -26,10 +26,15 @@ from typing import BinaryIO
 
 from keepstep.system.process_tree import send_signal
 from workers.contract.names import JOB
-from workers.system import memory_limits
-from workers.system.file_rights import FileUser, file_rights_of
+from workers.system import job_limits
 from workers.system.private_files import is_own_folder, make_private, remove_own
-from workers.system.unix_users import list_user_folders, remove_as_user, user_folder
+from workers.system.unix_users import (
+    FileUser,
+    file_rights_of,
+    list_user_folders,
+    remove_as_user,
+    user_folder,
+)
 
 MARK = "KEEPSTEP_GROUP"
 # Leads from a process to its agent, which need not be an ancestor.
@@ -123,7 +128,7 @@ def _list_marked_processes() -> Iterator[tuple[int, str]]:
 
     A process can clear its environment, but not leave its cgroup.
     """
-    yield from memory_limits.list_cgroup_processes()
+    yield from job_limits.list_cgroup_processes()
     for pid in filter(str.isdigit, os.listdir("/proc")):
         mark = read_variable(int(pid), MARK)
         if mark is not None:
@@ -269,9 +274,9 @@ def _remove_isolated(key: str) -> None:
 
     Each user removes its own files, so its links cannot mislead root.
     """
-    for mark, cgroup in memory_limits.list_job_cgroups().items():
+    for mark, cgroup in job_limits.list_job_cgroups().items():
         if _belongs_to(mark, key):
-            memory_limits.remove_cgroup(cgroup)
+            job_limits.remove_cgroup(cgroup)
     job = key.partition(".")[0]
     is_job_over = re.fullmatch(JOB, job) is not None and not list_group_processes(job)
     # Each user has its own variants of our folders in shared memory and in /tmp.
@@ -295,7 +300,7 @@ def leftover_groups(owner: str) -> set[str]:
     """
     names = [folder.name for root in _list_own_roots() for folder in root.glob("job-*")]
     names += [mark for pid, mark in _list_marked_processes() if _is_own_process(pid)]
-    names += memory_limits.list_job_cgroups()
+    names += job_limits.list_job_cgroups()
     groups = set()
     for name in names:
         match = _NODE_MARK.fullmatch(name)

@@ -15,10 +15,10 @@ from orchestrator.errors import Unavailable
 
 def register(app: typer.Typer) -> None:
     """Add the server's commands to the ``keepstep`` command line."""
-    from api.cli.commands import database, join, machine, server
+    from api.cli.commands import database, machine, server
 
     command: Callable[..., None]
-    for command in (server.up, server.down, join.join):
+    for command in (server.up, server.down, machine.join):
         app.command()(_explain_outages(command))
     # These two are hidden, because they are for Kubernetes and Slurm, which pass Ray's token
     # themselves.

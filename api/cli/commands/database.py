@@ -10,9 +10,9 @@ from typing import Annotated
 
 import typer
 
-from api.cli.commands.settings import load_settings
+from api.cli.commands.server import load_settings
+from keepstep.cli import show
 from keepstep.cli.commands.options import AsJson, StateDir
-from keepstep.cli.output import show
 from orchestrator.errors import Locked
 from orchestrator.state_folder import prepare_state_dir
 

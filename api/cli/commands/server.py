@@ -1,7 +1,7 @@
 """The commands `keepstep up`, `down`, `doctor` and `demo`.
 
-Modules that only a server needs are imported where they are used, so that `keepstep --help` is
-fast.
+Modules that only a server needs, such as its settings, are imported where they are used, so that
+`keepstep --help` is fast.
 """
 
 from __future__ import annotations
@@ -15,30 +15,39 @@ import time
 from contextlib import nullcontext, suppress
 from dataclasses import asdict
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Any
 
 import psutil
 import typer
 
 from api import server_record
+from api.cli import systemd
 from api.cli.commands.machine import (
     CheckCommandOption,
     RepairCommandOption,
     ServiceOption,
     name_commands,
 )
-from api.cli.commands.settings import load_settings
-from api.cli.service import systemd
+from keepstep.cli import show
 from keepstep.cli.commands.nodes import show_invitation
 from keepstep.cli.commands.options import AsJson, StateDir
-from keepstep.cli.output import show
-from keepstep.client.discovery import LOGIN_FILE, read_server_record
+from keepstep.client.discovery import LOGIN_FILE, read_server_record, state_folder
 from keepstep.client.errors import SettingsError
 from orchestrator import saved_options
 
 if TYPE_CHECKING:
     from keepstep.schemas import Invitation
     from orchestrator.settings import ServerSettings
+
+
+def load_settings(state_dir: Path | None, **overrides: Any) -> ServerSettings:
+    """Return the server's settings, including those saved for its systemd service."""
+    from api.cli import systemd, unit_files
+    from orchestrator.settings import load_server_settings
+
+    systemd.adopt_environment(unit_files.SERVER, state_folder(state_dir))
+    return load_server_settings(state_dir, **overrides)
+
 
 DOWN_SIGNAL = signal.SIGINT
 SLOW_START_S = 20.0  # print the reason if a start takes longer
@@ -103,7 +112,7 @@ def up(
     os.environ.update(name_commands(repair_command, check_command))  # for the cluster and --service
     if service:
         systemd.require_root_and_systemd()
-        from api.cli.service.server import choose_state_dir
+        from api.cli.services import choose_state_dir
 
         state_dir = choose_state_dir(state_dir)
     settings = load_settings(state_dir, port=port, host=host, storage=storage)
@@ -128,11 +137,11 @@ def _install_service(
     settings: ServerSettings, as_json: bool, nodes: int | None, gpus_per_node: int | None
 ) -> None:
     """Install and start the server as a systemd service, and print how to reach it."""
-    from api.cli.service import server
+    from api.cli import services
 
     say = (lambda _: None) if as_json else show.print_remark
-    running = server.install_server_service(settings, nodes, gpus_per_node, say)
-    invitation = server.fetch_invitation(running) if settings.cluster_host else None
+    running = services.install_server_service(settings, nodes, gpus_per_node, say)
+    invitation = services.fetch_invitation(running) if settings.cluster_host else None
     if as_json:
         show.print_json(
             {
@@ -286,7 +295,7 @@ def _prints_to_journal() -> bool:
 
 
 def _explain_slow_start() -> None:
-    from orchestrator.cluster.machine_load import describe_overload
+    from orchestrator.cluster.processes.capacity import describe_overload
 
     show.print_remark(
         f"still starting: {describe_overload() or 'Ray takes longer than usual'}; "

@@ -1,34 +1,64 @@
-"""Runs the steps of `keepstep doctor --gpu` and prints the report.
+"""Runs `keepstep doctor --gpu`: describes the machine, runs the jobs, and prints the report.
 
+Only child processes touch the GPUs. The report is for bug reports, so it has nothing private.
 Progress goes to stderr, so that stdout is only the report.
 """
 
 from __future__ import annotations
 
+import getpass
+import json
 import os
+import platform
+import re
+import resource
 import shutil
+import subprocess
+import sys
 import tempfile
 import textwrap
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import closing, suppress
 from dataclasses import asdict, replace
+from importlib.metadata import version
 from pathlib import Path
+from typing import Any
 
-from api.cli.gpu_doctor import machine
+import psutil
+
 from api.cli.gpu_doctor.checks import (
+    CHECKPOINT_STEP,
     EXPECTED_INCIDENTS,
+    HANG_LIMIT_S,
+    SNAPSHOT_EVERY,
     AcceptanceCheck,
     DetectedGpu,
+    DoctorJobResult,
     judge_fault,
     judge_machine,
     judge_size,
+    judge_timing,
     judge_training,
 )
-from api.cli.gpu_doctor.jobs import run_bare, run_job
-from api.cli.gpu_doctor.timing import judge_timing
-from api.cli.temporary_server import TemporaryServerError, temporary_server, time_limit
-from keepstep.cli.output import show
-from keepstep.system.accelerators.vendors import NUMBERING, VENDORS
-from keepstep.system.free_memory import free_bytes
+from api.cli.temporary_server import (
+    STALL_LIMIT_S,
+    TemporaryServerError,
+    find_job_problem,
+    follow_job,
+    temporary_server,
+    time_limit,
+)
+from keepstep.cli import show
+from keepstep.client.client import FINAL, Client
+from keepstep.client.errors import ClientError
+from keepstep.common.formatting import format_bytes
+from keepstep.common.secrets import find_secrets
+from keepstep.protocol.reasons import EventReason
+from keepstep.schemas.jobs import FAULTS
+from keepstep.system.accelerators.vendors import NUMBERING, VENDORS, VISIBILITY
+from keepstep.system.resource_limits import free_bytes
+from orchestrator.cluster.processes.local_gpus import usable_gpus
+from workers.health.child_client import ChildCallError, ProbeProcess
 
 TIME_LIMIT_S = 4 * 3600  # a last resort; the largest state that fits needs about half an hour
 
@@ -46,9 +76,9 @@ def run_gpu_doctor(state_gb: float | None, as_json: bool) -> int:
     checks: list[AcceptanceCheck] = []
     try:
         with time_limit(TIME_LIMIT_S):
-            inventory, gpus = machine.find_gpus()
-            facts = machine.describe_machine(inventory["versions"], gpus or [])
-            checks += judge_machine(gpus, inventory["error"], machine.cluster_has_gpus())
+            inventory, gpus = find_gpus()
+            facts = describe_machine(inventory["versions"], gpus or [])
+            checks += judge_machine(gpus, inventory["error"], cluster_has_gpus())
             if gpus and _has_passed(checks):
                 idle_gpus = [gpu for gpu in gpus if not gpu.in_use]
                 progress = (lambda _: None) if as_json else show.print_remark
@@ -124,7 +154,7 @@ def _print_report(
     facts: Mapping[str, str], checks: Sequence[AcceptanceCheck], as_json: bool
 ) -> None:
     """Print the facts about the machine and the checks, without private data."""
-    redact = machine.redact_private_data
+    redact = redact_private_data
     facts = {name: redact(text) for name, text in facts.items()}
     checks = [
         replace(
@@ -162,3 +192,218 @@ def _print_report(
         if check.excerpt not in printed_excerpts:
             printed_excerpts.add(check.excerpt)
             print(textwrap.indent(check.excerpt, "    "))
+
+
+CANCEL_S = 30
+POLL_S = 1.0  # faster requests could slow down the measured steps
+SCRIPT = Path(__file__).with_name("job") / "train.py"
+REPORT_LINE = re.compile(r"^.*doctor=(\{.*?\}).*\n?", re.MULTILINE)
+
+
+def _build_job_spec(name: str, gpus: int, arguments: list[str]) -> dict[str, Any]:
+    """Return the spec of a test job.
+
+    ``name`` is a key of ``EXPECTED_INCIDENTS``, or "undisturbed".
+    The script gets it after ``arguments``.
+    """
+    return {
+        "name": name,
+        "framework": "pytorch",
+        "command": ["python", SCRIPT.name, *arguments, name],
+        "working_dir": str(SCRIPT.parent),
+        # Even a small state is copied in the background, as that of a real job is.
+        "env": {"KEEPSTEP_BACKGROUND_MB": "0"},
+        # The job has its node to itself.
+        "resources": {"gpus_per_node": gpus, "processes_per_node": gpus, "memory_gb": 0.1},
+        "checkpoint": {
+            "every_steps": CHECKPOINT_STEP,
+            "every_seconds": None,
+            "snapshot_every_steps": 1 if name in EXPECTED_INCIDENTS else SNAPSHOT_EVERY,
+        },
+        "restart": {"max_infrastructure": 1, "max_user_errors": 0},
+        "timeouts": {"hang_s": HANG_LIMIT_S, "start_s": STALL_LIMIT_S - HANG_LIMIT_S},
+    }
+
+
+def run_bare(gpus: int, arguments: list[str]) -> DoctorJobResult:
+    """Run the same training with torchrun. PyTorch's own timeout ends a hang."""
+    options = [
+        "--standalone",
+        "--local-addr=127.0.0.1",
+        f"--log-dir={os.devnull}",
+        f"--nproc-per-node={gpus}",
+    ]
+    with subprocess.Popen(
+        [sys.executable, "-P", "-m", "torch.distributed.run", *options, SCRIPT, *arguments, "bare"],
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        text=True,
+    ) as torchrun:
+        try:
+            log, _ = torchrun.communicate()
+        finally:
+            torchrun.terminate()  # it then ends its ranks, which SIGKILL would leave behind
+            torchrun.wait()
+    return DoctorJobResult(
+        "the run without KeepStep failed" if torchrun.returncode else None,
+        parse_rank_reports(log, gpus),
+        log=REPORT_LINE.sub("", log),
+    )
+
+
+def run_job(client: Client, name: str, ranks: int, arguments: list[str]) -> DoctorJobResult:
+    """Run the job until it ends or stalls, then delete it with its checkpoints.
+
+    If the job's name is a fault that the server can inject (a drill), such as "kill", the job gets
+    that fault.
+    """
+    try:
+        job_id = client.submit(_build_job_spec(name, ranks, arguments))["id"]
+        outcome = _watch_job(client, job_id, ranks, drill=name if name in FAULTS else None)
+    except ClientError as error:
+        outcome = DoctorJobResult(f"a request to the server failed: {error}", [{}] * ranks)
+    # Free the GPUs for the next job. If that fails, the next job reports why it cannot start.
+    with suppress(ClientError):
+        if client.get(name)["state"] not in FINAL:
+            client.cancel(name, force=True)
+        client.delete(client.wait(name, CANCEL_S)["id"])
+    return outcome
+
+
+def _watch_job(client: Client, job_id: str, ranks: int, drill: str | None) -> DoctorJobResult:
+    """Wait for the job to end, and return what happened.
+
+    ``drill``: a fault to inject once into the last rank, when all ranks have logged that they are
+    halfway through training.
+    """
+    for job in follow_job(client, job_id, POLL_S):
+        if (
+            drill
+            and job["state"] == "RUNNING"
+            and all("halfway" in rank for rank in parse_rank_reports(client.logs(job_id), ranks))
+        ):
+            client.drill(job_id, drill, ranks - 1)
+            drill = None
+    log = client.logs(job_id)
+    warnings = [
+        warning["message"]
+        for warning in job["warnings"]
+        if warning["reason"] == EventReason.SNAPSHOTS_DEGRADED
+    ]
+    return DoctorJobResult(
+        find_job_problem(job),
+        parse_rank_reports(log, ranks),
+        client.incidents(job_id),
+        warnings,
+        # The log, without the lines in which ranks report values.
+        REPORT_LINE.sub("", log),
+        client.checkpoints(job_id),
+    )
+
+
+def parse_rank_reports(log: str, ranks: int) -> list[dict[str, Any]]:
+    """Return the newest values that each rank has printed."""
+    reports: list[dict[str, Any]] = [{} for _ in range(ranks)]
+    for values in map(json.loads, REPORT_LINE.findall(log)):
+        reports[values["rank"]] |= values
+    return reports
+
+
+INVENTORY_S = 120  # a first import of torch from a network disk is slow
+SETTINGS = re.compile("|".join(("(TORCH_)?[NR]CCL_", *VISIBILITY)))
+OFFERS_GPUS = re.compile(r"--static_resource_list=(.*,)?GPU,[1-9]")  # an argument of Ray's raylet
+ANONYMOUS = {"", "root", "user", "localhost"}  # these reveal nothing, and are words of messages too
+SHORTEST_SECRET = 6  # hiding values such as "1" would garble the report
+
+
+def find_gpus() -> tuple[dict[str, Any], list[DetectedGpu] | None]:
+    """Ask a child process for this machine's GPUs.
+
+    Return the raw result of ``workers.health.gpu_inventory``, and the GPUs in it. These are None if
+    PyTorch is missing or supports no GPUs.
+    """
+    # Python's warnings would print paths in the home folder.
+    with closing(ProbeProcess({"PYTHONWARNINGS": "ignore"})) as child:
+        child.send("gpu_inventory.inventory")
+        try:
+            inventory = child.result(INVENTORY_S)
+        except (ChildCallError, ChildProcessError, TimeoutError) as error:
+            inventory = {
+                "versions": {},
+                "variable": "",
+                "gpus": [],
+                "error": f"the search failed: {error}",
+            }
+    if inventory["gpus"] is None:
+        return inventory, None
+    # PyTorch numbers the visible GPUs from 0. Get their ids in the variable that lists them, such
+    # as CUDA_VISIBLE_DEVICES.
+    names = usable_gpus(inventory["variable"], os.environ, len(inventory["gpus"])) or []
+    return inventory, [
+        DetectedGpu(name, **gpu) for name, gpu in zip(names, inventory["gpus"], strict=False)
+    ]
+
+
+def cluster_has_gpus() -> bool:
+    """Return whether a Ray node on this machine offers GPUs, judging by the raylet's arguments.
+
+    Such GPUs look idle between jobs and while ranks restart, but a job may take them at any time.
+    """
+    return any(
+        OFFERS_GPUS.match(word)
+        for process in psutil.process_iter(["cmdline"])
+        for word in process.info["cmdline"] or ()
+    )
+
+
+def describe_machine(versions: Mapping[str, str | None], gpus: list[DetectedGpu]) -> dict[str, str]:
+    """Return the facts about this machine that head the report, by their labels."""
+    shm = shutil.disk_usage("/dev/shm")
+    lock_limit, _hard_limit = resource.getrlimit(resource.RLIMIT_MEMLOCK)
+    rdma_devices = sorted(path.name for path in Path("/sys/class/infiniband").glob("*"))
+    secret_names = find_secrets(os.environ)
+    settings = [
+        f"{name}={'<secret>' if name in secret_names else value}"
+        for name, value in sorted(os.environ.items())
+        if SETTINGS.match(name)
+    ]
+    return {
+        "KeepStep": version("keepstep"),
+        "Python": platform.python_version(),
+        **{name: text or "not found" for name, text in versions.items()},
+        "kernel": f"{platform.release()} {platform.machine()}",
+        **{
+            f"GPU {gpu.id}": gpu.name + (f", {format_bytes(gpu.memory)}" if gpu.memory else "")
+            for gpu in gpus
+        },
+        "shared memory": f"{format_bytes(shm.free)} of {format_bytes(shm.total)} free",
+        "locked memory": "unlimited"
+        if lock_limit == resource.RLIM_INFINITY
+        else format_bytes(lock_limit),
+        "RDMA devices": ", ".join(rdma_devices) or "none",
+        "settings": " ".join(settings) or "none",
+    }
+
+
+def redact_private_data(text: str) -> str:
+    """Replace secrets from the environment, long keys, home folders, and the names of the user and
+    the host.
+    """
+    secrets = [os.environ[name] for name in find_secrets(os.environ)]
+    for secret in sorted(secrets, key=len, reverse=True):  # a long one may contain a short one
+        if len(secret) >= SHORTEST_SECRET:
+            text = text.replace(secret, "<secret>")
+    replacements = {
+        os.path.expanduser("~").rstrip("/"): "~",
+        platform.node(): "<host>",
+        platform.node().partition(".")[0]: "<host>",
+    }
+    with suppress(KeyError, OSError):  # a container's user may have no name
+        replacements[getpass.getuser()] = "<user>"
+    # ``ANONYMOUS`` names, such as root, reveal nothing and stay.
+    for word in sorted(replacements.keys() - ANONYMOUS, key=len, reverse=True):
+        # Match only where no letter or digit touches the word.
+        text = re.sub(rf"(?<![^\W_]){re.escape(word)}(?![^\W_])", replacements[word], text)
+    text = re.sub(r"/home/[^/\s]+", "~", text)
+    # A run of 64 hex digits may be a token or a key.
+    return re.sub(r"\b[0-9a-f]{64}\b", "<secret>", text)

@@ -1,36 +1,44 @@
-"""The tabs of one job, and the page of one incident.
+"""The tabs of one job, the page of one incident, and the actions on a job.
 
 Each tab has its own address, below the same head. An open page polls: its script fetches the page
-again every few seconds.
+again every few seconds. For an action, a GET asks for confirmation, and the POST to the same path
+acts.
 """
 
 from __future__ import annotations
 
+import uuid
+from collections.abc import Callable
 from functools import partial
 from typing import Annotated, Any
 
 from fastapi import APIRouter, Query, Request, Response
 from fastapi.concurrency import run_in_threadpool
-from pydantic import BeforeValidator, NonNegativeInt
+from pydantic import BeforeValidator, Field, NonNegativeInt
 
 from api.http import threads
-from api.http.pagination import paginate
+from api.http.body import RequestBody
+from api.http.errors import HttpError
+from api.http.formats import paginate
 from api.pages import rendering
 from api.pages.formats import LAST_TIME
+from api.pages.forms import CheckedForm, validate_form
+from api.pages.rendering import redirect
 from api.pages.views import incidents as incident_words
 from api.pages.views import job_chart, performance
-from api.pages.views.gpu_chart import GpuSignal, build_heat_map
-from api.pages.views.job_actions import list_job_actions
+from api.pages.views.charts import GpuSignal, build_heat_map
 from api.pages.views.job_chart import MetricCurve, TimeSpan
+from api.pages.views.job_forms import FAULTS, list_job_actions
 from api.rest.dependencies import CursorParam, IncidentNumberParam, InjectedUseCases, JobRefParam
 from api.rest.routes.files import STORAGE
-from api.rest.serializers.costs import serialize_totals
-from api.rest.serializers.jobs import (
+from api.rest.routes.jobs import DrillRequest
+from api.rest.serializers import (
     serialize_checkpoint,
     serialize_event,
     serialize_incidents,
     serialize_jobs,
     serialize_rank,
+    serialize_totals,
 )
 from keepstep.protocol.status_page import MAX_STEP
 from orchestrator.errors import Unavailable
@@ -39,6 +47,8 @@ from orchestrator.jobs.model.states import JobState
 from orchestrator.storage.metric_history import MetricHistory
 from orchestrator.use_cases import UseCases
 
+router = APIRouter(prefix="/jobs/{ref}")
+
 LIST_ROWS = 50
 FILE_ROWS = 200
 CURVE_POINTS = 400
@@ -46,7 +56,6 @@ MARKED_INCIDENTS = 200  # the newest in a chart's range
 # How long to wait for storage. If the curve is too slow for the first paint, a poll adds it.
 FIRST_WAIT_S = 0.5
 POLL_WAIT_S = 3.0
-router = APIRouter(prefix="/jobs/{ref}")
 SecondsParam = Annotated[float, Query(ge=0, le=LAST_TIME, description="Seconds, 0 or more.")]
 OptionalNumberParam = Annotated[
     NonNegativeInt | None,
@@ -263,3 +272,87 @@ def incident_page(
     incident = use_cases.jobs.incident(job.id, attempt, generation, number)
     [answer] = serialize_incidents(use_cases, job.id, [incident])
     return render_job_page(request, use_cases, job, "job/incident.html", incident=answer)
+
+
+class LimitForm(RequestBody):
+    max_cost: float
+
+
+class DrillForm(DrillRequest):
+    """Each confirmation has its own ``key``, so it injects at most one fault."""
+
+    key: uuid.UUID = Field(default_factory=uuid.uuid4)
+
+
+def _make_confirmation_route(action: str) -> Callable[..., Response]:
+    """Return the GET handler for the page that asks the user to confirm ``action``."""
+
+    def confirm(use_cases: InjectedUseCases, request: Request, ref: JobRefParam) -> Response:
+        return render_job_page(
+            request,
+            use_cases,
+            use_cases.jobs.job(ref),
+            "job/confirm.html",
+            action=action,
+            # These are for a drill's form: the faults to choose from, and a one-time key that keeps
+            # a form that is sent twice from injecting two faults.
+            faults=FAULTS,
+            key=uuid.uuid4(),
+        )
+
+    return confirm
+
+
+for _action in ("cancel", "suspend", "resume", "drill", "delete"):
+    router.add_api_route(f"/{_action}", _make_confirmation_route(_action))
+
+
+@router.post("/cancel")
+def cancel(use_cases: InjectedUseCases, ref: JobRefParam, form: CheckedForm) -> Response:
+    return redirect(f"/jobs/{use_cases.jobs.cancel(ref, force='force' in form).id}")
+
+
+@router.post("/suspend")
+def suspend(use_cases: InjectedUseCases, ref: JobRefParam) -> Response:
+    return redirect(f"/jobs/{use_cases.jobs.suspend(ref).id}")
+
+
+@router.post("/resume")
+def resume(use_cases: InjectedUseCases, ref: JobRefParam) -> Response:
+    return redirect(f"/jobs/{use_cases.jobs.resume(ref).id}")
+
+
+@router.get("/limit")
+def confirm_limit(use_cases: InjectedUseCases, request: Request, ref: JobRefParam) -> Response:
+    return render_job_page(request, use_cases, use_cases.jobs.job(ref), "job/limit.html")
+
+
+@router.post("/limit")
+def set_limit(use_cases: InjectedUseCases, ref: JobRefParam, form: CheckedForm) -> Response:
+    limit_form = validate_form(LimitForm, form)
+    job = use_cases.jobs.change(ref, {"max_cost": limit_form.max_cost})
+    return redirect(f"/jobs/{job.id}")
+
+
+@router.post("/drill")
+@threads.in_own_lane
+def drill(use_cases: InjectedUseCases, ref: JobRefParam, form: CheckedForm) -> Response:
+    drill_form = validate_form(DrillForm, form)
+    # A drill injects a real fault. Use up the form's key, so that sending the form twice injects
+    # only one.
+    if not use_cases.use_ticket(f"drill {drill_form.key}", use_cases.clock.now()):
+        raise HttpError(
+            409,
+            "form_used",
+            "this form was sent twice, and only the first time counts. "
+            "See the job's events for the result",
+        )
+    use_cases.drills.drill(ref, drill_form.fault, drill_form.rank)
+    return redirect(f"/jobs/{use_cases.jobs.job(ref).id}")
+
+
+@router.post("/delete")
+@threads.in_own_lane
+def delete(use_cases: InjectedUseCases, ref: JobRefParam) -> Response:
+    use_cases.deletion.delete(ref)
+    return redirect("/jobs")

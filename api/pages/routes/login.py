@@ -17,7 +17,7 @@ from api.http import body
 from api.http.errors import HttpError
 from api.pages import forms
 from api.pages.rendering import redirect, render_page
-from api.security import auth, credentials, sessions, single_sign_on
+from api.security import auth, credentials, single_sign_on
 from orchestrator.accounts.principal import Principal
 from orchestrator.errors import Unavailable
 
@@ -90,7 +90,7 @@ async def sign_in(request: Request) -> Response:
     if (
         principal.token is not None
         and "origin" in request.headers
-        and not sessions.is_same_origin(request.headers)
+        and not credentials.is_same_origin(request.headers)
     ):
         raise HttpError(
             403, "cross_origin", "another site tried to sign you in as one of its users"
@@ -180,7 +180,7 @@ async def _start_session(
         request,
         redirect(path),
         verifier.sessions.create(principal, current_session),
-        sessions.SESSION_S,
+        credentials.SESSION_S,
     )
 
 

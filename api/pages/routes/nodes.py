@@ -8,15 +8,15 @@ from typing import Literal
 
 from fastapi import APIRouter, Request, Response
 
-from api.http.pagination import paginate
+from api.http.formats import paginate
 from api.pages.forms import CheckedForm, validate_form
 from api.pages.rendering import redirect, render_page
 from api.pages.routes.job_list import JobSearchParam
 from api.pages.views import nodes
-from api.pages.views.gpu_chart import build_node_chart
+from api.pages.views.charts import build_node_chart
 from api.rest.dependencies import CursorParam, InjectedUseCases
 from api.rest.routes.nodes import NodeRefParam, NodeRequest
-from api.rest.serializers.nodes import serialize_alarms, serialize_node, serialize_nodes
+from api.rest.serializers import serialize_alarms, serialize_node, serialize_nodes
 from keepstep import schemas
 from orchestrator.errors import RefusedError
 from orchestrator.jobs.spec.errors import InvalidSpecError

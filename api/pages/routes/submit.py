@@ -20,16 +20,16 @@ from api.http import threads
 from api.http.errors import HttpError
 from api.pages import forms
 from api.pages.rendering import redirect, render_page
-from api.pages.views import spec_form
+from api.pages.views import job_forms
 from api.rest.dependencies import InjectedUseCases, JobRefParam
 from api.rest.routes.jobs import RetryRequest, fingerprint_spec
-from api.rest.serializers.jobs import serialize_plan
+from api.rest.serializers import serialize_plan
 from api.rest.submissions import LIMITS, stage_code, store_code
 from keepstep.client.errors import BadInput
 from orchestrator.errors import ForbiddenError, NotFoundError, RefusedError, Unavailable
 from orchestrator.jobs.model.entities import Job
 from orchestrator.jobs.rules.lifecycle.allowed_requests import JobVerb
-from orchestrator.jobs.rules.submission.spec_defaults import (
+from orchestrator.jobs.rules.submission import (
     chosen_values,
     list_unset_fields,
     reopen_resources,
@@ -38,7 +38,7 @@ from orchestrator.jobs.service.service import require_verb_allowed
 from orchestrator.jobs.spec.changes import with_changes
 from orchestrator.jobs.spec.errors import FieldError, InvalidSpecError
 from orchestrator.jobs.spec.job_spec import JobSpec
-from orchestrator.storage.code_archives import BadBundleError
+from orchestrator.storage.bundles import BadBundleError
 from orchestrator.use_cases import UseCases
 
 router = APIRouter()
@@ -67,7 +67,7 @@ class SubmissionDraft(BaseModel):
 
 @router.get("/submit")
 def submit_form(request: Request) -> Response:
-    return _render_editor(request, parent=None, draft=SubmissionDraft(spec=spec_form.EXAMPLE))
+    return _render_editor(request, parent=None, draft=SubmissionDraft(spec=job_forms.EXAMPLE))
 
 
 @router.get("/jobs/{ref}/retry")
@@ -75,7 +75,7 @@ def retry_form(use_cases: InjectedUseCases, request: Request, ref: JobRefParam) 
     parent = use_cases.jobs.job(ref)
     require_verb_allowed(JobVerb.RETRY, parent)
     return _render_editor(
-        request, parent, SubmissionDraft(spec=spec_form.format_spec(_submitted_spec(parent)))
+        request, parent, SubmissionDraft(spec=job_forms.format_spec(_submitted_spec(parent)))
     )
 
 
@@ -112,7 +112,7 @@ async def _handle_stage(
         draft.bundle = await _choose_bundle(use_cases, draft, forms.get_uploaded_file(request))
         draft.code_of = ""  # from now on, ``bundle`` names that code
         spec = await THREADS.run(
-            spec_form.parse_spec,
+            job_forms.parse_spec,
             use_cases,
             draft.spec,
             draft.bundle,
@@ -174,7 +174,7 @@ def _render_review(
     use_cases: UseCases, request: Request, parent: Job | None, draft: SubmissionDraft, spec: JobSpec
 ) -> Response:
     """Render the stage before the start: the full spec, what a retry changes, and the plan."""
-    changes = spec_form.diff_specs(_submitted_spec(parent), spec) if parent else {}
+    changes = job_forms.diff_specs(_submitted_spec(parent), spec) if parent else {}
     # ``origin`` is the checkpoint that the job would start from, if any.
     if parent is None:
         origin = use_cases.validator.starts_from(use_cases.validator.with_defaults(spec))
@@ -196,7 +196,7 @@ def _render_review(
     )
     template_values = {
         "spec": complete_spec,
-        "yaml": spec_form.format_spec(spec),
+        "yaml": job_forms.format_spec(spec),
         "changed": sorted(changes),
         "plan": plan,
     }
@@ -218,7 +218,7 @@ def _start_job(
         job, _ = use_cases.submission.submit(spec, str(draft.key), fingerprint_spec(spec))
         return job
     start_step = draft.start_step()
-    changes = spec_form.diff_specs(_submitted_spec(parent), spec)
+    changes = job_forms.diff_specs(_submitted_spec(parent), spec)
     job, _ = use_cases.submission.retry(parent.id, start_step, str(draft.key), changes)
     return job
 

@@ -1,7 +1,12 @@
-"""A job's metric, step time and GPUs on one time axis, with its incidents. PURE."""
+"""The charts of metrics. PURE.
+
+One has a job's metric, step time and GPUs on one time axis, with its incidents. The other compares
+one metric of several jobs.
+"""
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Collection, Sequence
 from itertools import accumulate, pairwise
 from typing import NamedTuple
@@ -9,10 +14,11 @@ from typing import NamedTuple
 from markupsafe import escape
 
 from api.pages import formats
+from api.pages.formats import HOUR
 from api.pages.views import charts
 from api.pages.views.incidents import link_incident, name_incident
 from keepstep import schemas
-from orchestrator.jobs.model.entities import Attempt
+from orchestrator.jobs.model.entities import Attempt, Job
 
 MENU_BYTES = 40_000  # the most HTML that the menu of metrics may have
 OPTION_BYTES = 26  # the markup around each name in it
@@ -187,3 +193,30 @@ def _mark_incidents(job_id: str, incidents: Sequence[schemas.Incident]) -> chart
         "hovertemplate": "%{text}<br>Click for details<extra></extra>",
         "cliponaxis": False,
     }
+
+
+MAX_JOBS = 12
+MAX_BANDS = 4  # more would hide the lines
+
+
+def build_comparison_chart(
+    curves: Sequence[tuple[Job, MetricCurve]], metric: str, by_time: bool
+) -> charts.Figure | None:
+    """Chart one metric of several jobs; None if no job has values.
+
+    Time counts from each job's own start, so that jobs of different days can be compared.
+    """
+    drawn = [(job, curve.points) for job, curve in curves if curve.points]
+    name_counts = Counter(job.name for job, _ in drawn)
+    traces = []
+    for number, (job, points) in enumerate(drawn):
+        start = min(job.started_at or points[0].at, points[0].at)  # a node's clock may be behind
+        xs = [round((point.at - start) / HOUR, 6) if by_time else point.step for point in points]
+        name = job.name if name_counts[job.name] == 1 else f"{job.name} ({job.id})"
+        band, line = draw_curve(name, xs, points, number)
+        traces += [band, line] if len(drawn) <= MAX_BANDS else [line]
+    scale = charts.choose_scale([value for trace in traces for value in trace["y"]])
+    title = f"{metric} by {'hours since the start' if by_time else 'step'}"
+    panel = charts.ChartPanel(title, traces, 380, scale | {"fixedrange": False})
+    x_axis = {"ticksuffix": " h"} if by_time else {"tickformat": ",~f"}
+    return charts.stack_panels([panel], x_axis, showlegend=True) if drawn else None

@@ -16,7 +16,7 @@ from api.http.errors import HttpError, error_responses
 from api.rest.dependencies import InjectedUseCases
 from api.rest.openapi import BINARY_CONTENT
 from api.rest.submissions import LIMITS, store_code
-from orchestrator.storage.code_archives import BadBundleError, check_bundle
+from orchestrator.storage.bundles import BadBundleError, check_bundle
 
 router = APIRouter(prefix="/bundles", tags=["bundles"])
 Sha256Param = Annotated[

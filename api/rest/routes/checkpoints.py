@@ -9,12 +9,11 @@ from pydantic import Field
 
 from api.http import threads
 from api.http.errors import error_responses
-from api.http.pagination import Page
-from api.http.streaming import GuardedStreamResponse
+from api.http.formats import Page
+from api.http.streaming import TAR, GuardedStreamResponse, download_response
 from api.rest.dependencies import CursorParam, InjectedUseCases, JobRefParam, LimitParam
-from api.rest.downloads import TAR, download_response
 from api.rest.openapi import BINARY_CONTENT
-from api.rest.serializers.jobs import serialize_checkpoint
+from api.rest.serializers import serialize_checkpoint
 from keepstep import schemas
 from orchestrator.use_cases import UseCases
 

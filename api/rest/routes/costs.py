@@ -8,9 +8,9 @@ from typing import Annotated
 from fastapi import APIRouter, Query
 
 from api.http.errors import error_responses, validation_error
-from api.http.pagination import paginate
+from api.http.formats import paginate
 from api.rest.dependencies import CursorParam, InjectedUseCases, JobRefParam, LimitParam
-from api.rest.serializers.costs import (
+from api.rest.serializers import (
     serialize_ledger,
     serialize_totals,
     serialize_usage_group,

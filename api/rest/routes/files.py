@@ -10,10 +10,9 @@ from fastapi import APIRouter, Header, Query, Request, Response
 
 from api.http import threads
 from api.http.errors import error_responses, problem_response
-from api.http.pagination import BAD_CURSOR, Page
-from api.http.streaming import GuardedStreamResponse
+from api.http.formats import BAD_CURSOR, Page
+from api.http.streaming import BINARY, TAR, GuardedStreamResponse, download_response
 from api.rest.dependencies import InjectedUseCases, JobRefParam
-from api.rest.downloads import BINARY, TAR, download_response
 from api.rest.openapi import BINARY_CONTENT
 from keepstep import schemas
 from orchestrator.errors import BadCursorError

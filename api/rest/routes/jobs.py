@@ -19,9 +19,9 @@ from pydantic import (
 from api.http import threads
 from api.http.body import RequestBody
 from api.http.errors import error_responses, validation_error
-from api.http.pagination import Page
+from api.http.formats import Page
 from api.rest.dependencies import CursorParam, InjectedUseCases, JobRefParam, LimitParam
-from api.rest.serializers.jobs import serialize_jobs, serialize_plan
+from api.rest.serializers import serialize_jobs, serialize_plan
 from api.rest.submissions import (
     ADMISSION,
     JobSubmission,
@@ -30,10 +30,10 @@ from api.rest.submissions import (
     store_code,
 )
 from keepstep import schemas
-from keepstep.schemas.drills import DrillFault
+from keepstep.schemas.jobs import DrillFault
 from orchestrator.jobs.model.entities import Job
 from orchestrator.jobs.model.states import JobState
-from orchestrator.jobs.rules.submission.spec_defaults import chosen_values, list_unset_fields
+from orchestrator.jobs.rules.submission import chosen_values, list_unset_fields
 from orchestrator.jobs.service.secrets import masking_warnings
 from orchestrator.jobs.spec.job_spec import JobSpec, split_secret_values
 from orchestrator.jobs.spec.sections import FOLLOW_GPUS, MAX_WORLD_SIZE

@@ -11,13 +11,13 @@ from pydantic import AfterValidator, Field, model_validator
 from api.http import threads
 from api.http.body import RequestBody
 from api.http.errors import error_responses
-from api.http.pagination import Page
+from api.http.formats import Page
 from api.rest.dependencies import InjectedUseCases, JobRefParam
 from keepstep import schemas
-from keepstep.common.validation.limits import EXEC_LEASE_S
+from keepstep.common.validation import EXEC_LEASE_S
 from orchestrator.jobs.spec.sections import MAX_WORLD_SIZE
 from orchestrator.jobs.spec.value_types import make_spec_error
-from workers.contract.execs import CHUNK_BYTES, ExecInput, Terminal
+from workers.contract.orders import CHUNK_BYTES, ExecInput, Terminal
 
 router = APIRouter(
     prefix="/jobs/{ref}",

@@ -12,7 +12,7 @@ from api.http.errors import HttpError, error_responses, validation_error
 from api.http.streaming import EVENT_STREAM_TYPE, GuardedStreamResponse
 from api.rest import log_stream
 from api.rest.dependencies import InjectedUseCases, JobRefParam
-from api.rest.log_story import JobStory
+from api.rest.log_stream import JobStory
 from api.rest.openapi import TEXT_CONTENT
 from keepstep import schemas
 from orchestrator.jobs.model.entities import Job

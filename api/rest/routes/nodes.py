@@ -1,17 +1,25 @@
-"""The nodes of the cluster, and what operators can do with them."""
+"""The nodes of the cluster, what operators can do with them, and how machines join.
+
+The requests of `keepstep join` are not in the public API, and ``auth`` checks their token.
+"""
 
 from __future__ import annotations
 
 from typing import Annotated, Any
 
-from fastapi import APIRouter, Path, Response
+from fastapi import APIRouter, Body, Path, Request, Response
 from pydantic import ConfigDict, Field
 
 from api.http.body import RequestBody
 from api.http.errors import error_responses
-from api.http.pagination import Page, paginate
+from api.http.formats import Page, paginate
+from api.joining import protocol
+from api.joining.gate import THREADS, get_join_gate
+from api.joining.protocol import LIFETIME_S
 from api.rest.dependencies import CursorParam, InjectedUseCases, LimitParam
-from api.rest.serializers.nodes import serialize_cluster, serialize_node, serialize_nodes
+from api.rest.routes.users import require_token
+from api.rest.serializers import serialize_cluster, serialize_node, serialize_nodes
+from api.security import auth, credentials
 from keepstep import schemas
 from orchestrator.jobs.spec.value_types import Visible
 from orchestrator.nodes.model.node import DesiredNodeState
@@ -19,6 +27,7 @@ from orchestrator.nodes.service.nodes import NodeService
 from orchestrator.use_cases import UseCases
 
 router = APIRouter(tags=["nodes"])
+
 NodeRefParam = Annotated[
     str, Path(min_length=1, max_length=255, description="Node name or id, 1 to 255 characters.")
 ]
@@ -198,3 +207,54 @@ def reset_breaker(use_cases: InjectedUseCases, asked: NodeRequest) -> schemas.Cl
     """
     asked.node_service_for(use_cases).reset_breaker(asked.reason)
     return get_cluster(use_cases)
+
+
+machine_router = APIRouter(include_in_schema=False)
+
+
+class InvitationRequest(RequestBody):
+    """How long machines can join."""
+
+    expires_in_s: float = Field(
+        LIFETIME_S, ge=1, le=31536000, description="Seconds until the token expires, 1 to 31536000."
+    )
+
+
+@router.post(
+    "/join-tokens",
+    summary="Create a join token",
+    status_code=201,
+    responses=error_responses(409, 413, 422),
+)
+async def create_join_token(
+    use_cases: InjectedUseCases,
+    request: Request,
+    asked: Annotated[InvitationRequest, Body(default_factory=InvitationRequest)],
+) -> schemas.Invitation:
+    """Returns the line that adds machines to the cluster.
+
+    Its token also ends with the token that you send. Returns 409 unless the server
+    runs as `keepstep up --host ADDRESS`.
+    """
+    require_token(request)
+    return get_join_gate(request).invite(asked.expires_in_s, use_cases.principal.token_id or "")
+
+
+@machine_router.post(protocol.FACTS)
+async def describe_server(request: Request) -> protocol.ServerFacts:
+    return await get_join_gate(request).describe()
+
+
+@machine_router.post(protocol.JOIN)
+async def join(
+    request: Request,
+    asked: protocol.JoinRequest,
+) -> protocol.JoinVerdict:
+    # Decide whether a machine may join the cluster. The checks block on the network,
+    # so they run in a thread. ISSUER is the admin who created the join token.
+    return await THREADS.run(
+        get_join_gate(request).decide,
+        asked,
+        credentials.client_address(request),
+        request.scope[auth.ISSUER],
+    )

@@ -11,13 +11,13 @@ from pydantic import Field, JsonValue, StringConstraints, field_validator
 from api.http import threads
 from api.http.body import RequestBody
 from api.http.errors import error_responses
-from api.http.pagination import Page, paginate
+from api.http.formats import Page, paginate
 from api.rest.dependencies import CursorParam, InjectedUseCases, LimitParam
-from api.rest.serializers.accounts import serialize_project
+from api.rest.serializers import serialize_project
 from keepstep import schemas
-from keepstep.common.validation.secret_detection import has_url_secret
-from orchestrator.accounts.model.projects import ANY_TYPE
-from orchestrator.jobs.rules.submission.project_defaults import DEFAULTABLE
+from keepstep.common.secrets import has_url_secret
+from orchestrator.accounts.model import ANY_TYPE
+from orchestrator.jobs.rules.submission import DEFAULTABLE
 from orchestrator.jobs.service.secrets import masking_warnings
 from orchestrator.jobs.spec.sections import NO_PASSWORD, GpuName
 from orchestrator.jobs.spec.value_types import NAME_RULE, EnvName, Secret, Visible, make_spec_error

@@ -10,14 +10,12 @@ from pydantic import Field, Strict, StringConstraints, field_validator
 from api.http import threads
 from api.http.body import RequestBody
 from api.http.errors import error_responses
-from api.http.pagination import Page, paginate
-from api.http.timestamps import format_optional_utc, format_utc
+from api.http.formats import Page, format_optional_utc, format_utc, paginate
 from api.rest.dependencies import CursorParam, InjectedUseCases, LimitParam
 from api.rest.routes.users import ProjectOrWildcard
 from keepstep import schemas
 from orchestrator.jobs.spec.value_types import NAME_RULE, make_spec_error
-from orchestrator.notifications.rules.messages import NoticeEvent
-from orchestrator.notifications.rules.targets import MAX_URL, NotificationTarget
+from orchestrator.notifications.rules import MAX_URL, NoticeEvent, NotificationTarget
 
 router = APIRouter(tags=["notices"])
 TargetNameParam = Annotated[

@@ -1,24 +1,25 @@
-"""Users and their tokens."""
+"""Users, their tokens, the audit log, and links that sign a browser in."""
 
 from __future__ import annotations
 
 from typing import Annotated
 
-from fastapi import APIRouter, Path, Request
-from pydantic import Field, StringConstraints
+from fastapi import APIRouter, Path, Query, Request
+from pydantic import BaseModel, Field, StringConstraints
 
 from api.http.body import RequestBody
 from api.http.errors import HttpError, error_responses
-from api.http.pagination import Page, paginate
-from api.http.timestamps import format_utc
+from api.http.formats import Page, format_utc, paginate
 from api.rest.dependencies import CursorParam, InjectedUseCases, LimitParam
-from api.rest.serializers.accounts import serialize_token, serialize_user
-from api.security import sessions
+from api.rest.routes.costs import HOUR_HELP, parse_time_param
+from api.rest.serializers import serialize_audit_entry, serialize_token, serialize_user
+from api.security import auth, credentials
 from keepstep import schemas
-from orchestrator.accounts.model.permissions import ALL_PROJECTS, UserRole
+from orchestrator.accounts.model import ALL_PROJECTS, UserRole
 from orchestrator.jobs.spec.value_types import NAME_RULE, Visible
 
 router = APIRouter(tags=["users"])
+
 USER_RULE = "1 to 200 lowercase letters, digits and . _ + @ -, with a letter or digit first"
 UserName = Annotated[str, StringConstraints(pattern=r"^[a-z0-9][a-z0-9._+@-]*$", max_length=200)]
 ProjectOrWildcard = Annotated[
@@ -81,7 +82,7 @@ def require_token(request: Request) -> None:
 
     A session must not create new credentials, or it could extend itself.
     """
-    if sessions.get_csrf_value(request.scope):  # only a session has one
+    if credentials.get_csrf_value(request.scope):  # only a session has one
         raise HttpError(
             403,
             "token_required",
@@ -203,3 +204,71 @@ def revoke_token(
 ) -> None:
     """The token ends at once, with its sessions and login links."""
     use_cases.users.revoke(token_id)
+
+
+AuditFilterParam = Annotated[
+    str, Query(max_length=300, description="Only entries with this value, up to 300 characters.")
+]
+
+
+def drop_empty_filters(**wanted: str) -> dict[str, str]:
+    return {name: value.strip() for name, value in wanted.items() if value.strip()}
+
+
+@router.get("/audit", summary="List the audit log")
+def list_audit_entries(
+    use_cases: InjectedUseCases,
+    user: AuditFilterParam = "",
+    action: AuditFilterParam = "",
+    target: AuditFilterParam = "",
+    project: AuditFilterParam = "",
+    since: Annotated[
+        str | None, Query(alias="from", description=f"Only entries from this time on. {HOUR_HELP}")
+    ] = None,
+    limit: LimitParam = 50,
+    cursor: CursorParam = None,
+) -> Page[schemas.AuditEntry]:
+    """Newest first: every change, every refused one, and failed logins.
+
+    Entries stay when their job or user is deleted. To record why you make a change, send the
+    percent-encoded header `KeepStep-Reason` with it.
+    """
+    entries, next_cursor = use_cases.audit(
+        drop_empty_filters(user=user, action=action, target=target, project=project),
+        parse_time_param("from", since),
+        limit,
+        cursor,
+    )
+    return Page[schemas.AuditEntry](
+        items=[serialize_audit_entry(entry) for entry in entries], next_cursor=next_cursor
+    )
+
+
+links_router = APIRouter(tags=["web pages"])
+
+
+class LoginLink(BaseModel):
+    """A link that works once."""
+
+    path: str = Field(
+        description=(
+            "Append it to the server's address. Add `&next=/nodes` to choose the first page."
+        )
+    )
+    expires_in_s: int = Field(description="Seconds until the link expires.")
+
+
+@links_router.post(
+    "/login-links",
+    summary="Create a login link",
+    status_code=201,
+    responses=error_responses(403, 413),
+)
+async def create_login_link(use_cases: InjectedUseCases, request: Request) -> LoginLink:
+    """The first browser that opens the link gets a session.
+
+    This call needs the token, so that a session cannot extend itself.
+    """
+    require_token(request)
+    code = credentials.get_verifier(request).links.create(use_cases.principal)
+    return LoginLink(path=f"{auth.LOGIN}?code={code}", expires_in_s=credentials.LINK_S)

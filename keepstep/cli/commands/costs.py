@@ -8,11 +8,12 @@ from typing import TYPE_CHECKING, Annotated, Any, TextIO
 
 import typer
 
+from keepstep.cli import show
 from keepstep.cli.commands.options import AsJson, StateDir, connect
-from keepstep.cli.output import show
 from keepstep.client.errors import BadInput
-from keepstep.common.formatting.ledger_buckets import BUCKETS, TIMED
-from keepstep.common.formatting.units import (
+from keepstep.common.formatting import (
+    BUCKETS,
+    TIMED,
     format_amount,
     format_duration,
     format_money,

@@ -16,9 +16,10 @@ from typing import TYPE_CHECKING, Annotated, Any, cast
 
 import typer
 
-from keepstep.cli.commands import sweeps, watch
-from keepstep.cli.commands.checkpoints import parse_step
-from keepstep.cli.commands.job_details import format_settings, list_job_facts
+from keepstep.cli import show
+from keepstep.cli.commands import job_output, watch
+from keepstep.cli.commands.files import parse_step
+from keepstep.cli.commands.job_output import format_settings, list_job_facts
 from keepstep.cli.commands.options import (
     AsJson,
     FileArgument,
@@ -31,20 +32,18 @@ from keepstep.cli.commands.options import (
     connect,
     parse_max_cost,
 )
-from keepstep.cli.output import show
-from keepstep.cli.output.follow import follow_logs
+from keepstep.cli.follow import follow_logs
 from keepstep.client.client import FINAL, Client
 from keepstep.client.errors import BadInput, ServerDown
-from keepstep.common.formatting.speed import format_speed
-from keepstep.common.formatting.units import format_names, format_quantity
-from keepstep.common.validation.secret_detection import find_secrets
+from keepstep.common.formatting import format_names, format_quantity, format_speed
+from keepstep.common.secrets import find_secrets
 from keepstep.frameworks.registry import base_framework
 from keepstep.launcher.command import command_line
-from keepstep.launcher.command.translation import find_tool
-from keepstep.schemas.drills import FAULTS
+from keepstep.launcher.command.command_line import find_tool
+from keepstep.schemas.jobs import FAULTS
 
 if TYPE_CHECKING:
-    from keepstep.client.submission.file_selection import FolderSurvey
+    from keepstep.client.submission.bundle import FolderSurvey
     from keepstep.client.submission.job_file import LoadedJobSpec
     from keepstep.schemas import Job, JobState, Plan
 
@@ -196,7 +195,7 @@ def submit_and_follow(
         _show_choices(jobs[0], as_json)
         _print_spec_advice(loaded)
         _print_submit_warnings(jobs[0], as_json)
-        sweeps.follow_sweep(client, loaded, jobs, detach and not wait_for, as_json)
+        job_output.follow_sweep(client, loaded, jobs, detach and not wait_for, as_json)
         return
     job = client.submit(loaded)
     _show_choices(job, as_json)
@@ -473,7 +472,7 @@ def ls(
         if as_json:
             show.print_json_items({**job, "score": score} for job, score in ranking)
         else:
-            sweeps.print_ranking(ranking, metric)
+            job_output.print_ranking(ranking, metric)
     elif as_json:
         show.print_json_items(jobs)
     else:
@@ -732,7 +731,7 @@ def wait(
     client = connect(state_dir)
     if job is None:
         ended = client.wait_all(labels or (), timeout, _remark_suspended, project)
-        sweeps.exit_with_summary(ended, as_json)
+        job_output.exit_with_summary(ended, as_json)
     else:
         _wait_and_exit(client, job, timeout, as_json, quiet=False)
 

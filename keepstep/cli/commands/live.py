@@ -17,8 +17,8 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from keepstep.cli import show
 from keepstep.cli.commands.options import AsJson, JobRef, StateDir, connect
-from keepstep.cli.output import show
 from keepstep.client.errors import BadInput, ClientError
 
 if TYPE_CHECKING:

@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from keepstep.cli import show
 from keepstep.cli.commands.options import AsJson, JobRef, StateDir, connect
-from keepstep.cli.output import show
 from keepstep.client.client import Client
 from keepstep.client.errors import BadInput
 

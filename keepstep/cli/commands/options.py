@@ -10,7 +10,7 @@ from urllib.parse import urlsplit
 
 import typer
 
-from keepstep.cli.output import show
+from keepstep.cli import show
 from keepstep.client.client import Client
 from keepstep.client.discovery import LOOPBACK
 from keepstep.client.errors import BadInput, ClientError

@@ -68,7 +68,7 @@ def run(
     Ranks, cores and memory follow the GPUs. Ctrl-C and exit codes work as for `submit`.
     """
     from keepstep.cli import spec_overrides
-    from keepstep.client.submission import default_folder, job_file
+    from keepstep.client.submission import job_file
     from keepstep.launcher.command import command_line
 
     try:
@@ -92,7 +92,7 @@ def run(
     changes = spec_overrides.parse_changes(settings or ())
     # By default, the current folder is uploaded. That must not be the home folder, with its keys.
     if "working_dir" not in changes:
-        default_folder.refuse_home_folder(Path(), "add `--set working_dir={}`")
+        job_file.refuse_home_folder(Path(), "add `--set working_dir={}`")
     spec = job_file.apply_changes(spec, changes)
     # Drop what neither an option nor --set has given, so that it gets its default.
     for field in ("name", "framework"):

@@ -10,7 +10,8 @@ from typing import TYPE_CHECKING, Annotated, Any, NamedTuple, TypeVar
 
 import typer
 
-from keepstep.cli.commands.job_details import format_settings
+from keepstep.cli import show
+from keepstep.cli.commands.job_output import format_settings
 from keepstep.cli.commands.jobs import show_plan_warnings
 from keepstep.cli.commands.options import (
     AsJson,
@@ -20,9 +21,8 @@ from keepstep.cli.commands.options import (
     choose_file,
     connect,
 )
-from keepstep.cli.output import show
 from keepstep.client.errors import BadInput
-from keepstep.common.formatting.units import format_money
+from keepstep.common.formatting import format_money
 
 if TYPE_CHECKING:
     from keepstep.studies.findings import Report
@@ -312,7 +312,7 @@ def _parse_numbers(option: str, text: str, number_type: Callable[[str], T]) -> l
 def _run_study(files: Sequence[Path], common: _CommonOptions, kind: str, **options: Any) -> None:
     """Say what a study may use, run it, print its report, and exit with its verdict's code."""
     # Other commands start faster without these.
-    from keepstep.studies.page import render_page
+    from keepstep.studies.findings import render_page
     from keepstep.studies.runner import StudyRunner
     from keepstep.studies.study import Options
 

@@ -15,12 +15,12 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from keepstep.cli import show
 from keepstep.cli.commands.options import AsJson, JobRef, RankOption, StateDir, connect
-from keepstep.cli.output import show
-from keepstep.cli.output.follow import follow_events, format_log_time, sort_events
-from keepstep.cli.output.follow import follow_logs as follow_log
-from keepstep.cli.output.terminal import LogPrinter
-from keepstep.common.formatting.units import format_duration
+from keepstep.cli.follow import follow_events, format_log_time, sort_events
+from keepstep.cli.follow import follow_logs as follow_log
+from keepstep.cli.show import LogPrinter
+from keepstep.common.formatting import format_duration
 from keepstep.protocol.sanitizing import quote_job_text
 
 if TYPE_CHECKING:

@@ -1,43 +1,131 @@
-"""Reads a job spec and packs its ``working_dir`` for the upload.
+"""Reads a job spec, and finds the folder to upload with it.
 
-Only the server validates the fields, because a client may be older than the server.
+The YAML of job files and `--set` has only the values of JSON. Only the server validates the fields,
+because a client may be older than the server.
+
+A job file without ``working_dir`` may upload its own folder. But a job that runs code from its
+image or from shared storage uploads nothing, because its file may lie in a huge or private folder.
 """
 
 from __future__ import annotations
 
 import json
 import os
+import posixpath
 import shlex
 import sys
 from collections.abc import Mapping
 from contextlib import nullcontext, suppress
 from dataclasses import dataclass
-from itertools import islice
+from itertools import islice, pairwise
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, ClassVar
 
 import yaml
 
 from keepstep.client.errors import BadInput
-from keepstep.client.submission.bundle import check_bundle_limits
-from keepstep.client.submission.default_folder import needs_folder, refuse_written_secrets
-from keepstep.client.submission.file_selection import FolderSurvey, survey_folder
-from keepstep.client.submission.yaml_text import (
-    RestrictedYamlLoader,
-    explain_yaml_error,
-)
-from keepstep.common.validation.duplicate_keys import TWICE, KeyValuePairs, find_duplicate_keys
-from keepstep.common.validation.env_expansion import escape_dollars
-from keepstep.common.validation.field_paths import (
+from keepstep.client.submission.bundle import FolderSurvey, check_bundle_limits, survey_folder
+from keepstep.common.env_expansion import escape_dollars
+from keepstep.common.field_paths import (
+    TWICE,
     ChangeError,
+    KeyValuePairs,
     change_fields,
+    find_duplicate_keys,
     hide_misplaced_secret,
     is_variable_name,
 )
-from keepstep.launcher.command.translation import DEFAULT_CONFIG, parse_launch
+from keepstep.common.secrets import find_written_secret
+from keepstep.common.validation import is_plain_path
+from keepstep.launcher.command import command_line
+from keepstep.launcher.command.command_line import DEFAULT_CONFIG, parse_launch, rank_command
 
 if TYPE_CHECKING:
     from keepstep.schemas import FieldProblem
+
+
+MAX_VALUES = 100_000
+TAGS = {
+    f"tag:yaml.org,2002:{name}" for name in ("null", "bool", "int", "float", "str", "seq", "map")
+}
+
+
+class RejectedYamlError(yaml.MarkedYAMLError):
+    """Valid YAML that is not accepted; ``problem`` says why."""
+
+
+class RestrictedYamlLoader(yaml.SafeLoader):
+    """Loads YAML without dates and similar types.
+
+    They have no place in JSON, and `name: 2026-01-31` means the text.
+    """
+
+    yaml_constructors: ClassVar = {
+        tag: make
+        for tag, make in yaml.SafeLoader.yaml_constructors.items()
+        if tag is None or tag in TAGS
+    }
+
+    def __init__(self, stream: str) -> None:
+        super().__init__(stream)
+        self._values_by_node: dict[yaml.Node | None, int] = {}  # with all aliases expanded
+
+    def compose_node(self, parent: yaml.Node | None, index: int) -> yaml.Node | None:
+        """Compose a node as PyYAML does, unless its aliases make it huge or endless."""
+        event = self.peek_event()  # type: ignore[no-untyped-call]
+        node = super().compose_node(parent, index)
+        if not isinstance(event, yaml.AliasEvent):
+            below = sum(self._values_by_node[child] for child in _children(node))
+            self._values_by_node[node] = 1 + below
+        # An alias inside its own anchor has no count yet.
+        if self._values_by_node.get(node, MAX_VALUES) >= MAX_VALUES:
+            problem = f"more than {MAX_VALUES} values, counting all that an alias (*) stands for"
+            raise RejectedYamlError(problem=problem, problem_mark=event.start_mark)
+        return node
+
+    def get_single_data(self) -> Any:
+        """Load the document. PyYAML itself raises more than YAMLError, as for `!!int x`."""
+        try:
+            return super().get_single_data()
+        except (ValueError, LookupError, OverflowError, TypeError, RecursionError):
+            problem = "a number, boolean or escape is invalid, or it is nested too deeply"
+            raise RejectedYamlError(problem=problem) from None
+
+
+RestrictedYamlLoader.yaml_implicit_resolvers = {
+    first: [(tag, pattern) for tag, pattern in resolvers if tag in TAGS or tag.endswith(":merge")]
+    for first, resolvers in yaml.SafeLoader.yaml_implicit_resolvers.items()
+}
+
+
+def _children(node: yaml.Node | None) -> list[yaml.Node]:
+    if isinstance(node, yaml.MappingNode):
+        return [child for pair in node.value for child in pair]
+    return node.value if isinstance(node, yaml.SequenceNode) else []
+
+
+def explain_yaml_error(error: Exception) -> str:
+    """Say what is wrong and where, without quoting the line, which may hold a secret."""
+    if isinstance(error, RejectedYamlError) and error.problem_mark is None:
+        return str(error.problem)
+    if not isinstance(error, yaml.MarkedYAMLError) or error.problem_mark is None:
+        return "it is not UTF-8 text, or contains characters that YAML does not allow"
+    # PyYAML's other errors quote the alias or tag, which may be a secret that starts with * or !.
+    is_syntax_error = isinstance(error, yaml.scanner.ScannerError | yaml.parser.ParserError)
+    # The parser quotes the handle of a tag too, which is the `!ab!` of `!ab!cd`.
+    quotes_tag = "tag handle" in str(error.problem)
+    has_usable_message = isinstance(error, RejectedYamlError) or (
+        is_syntax_error and not quotes_tag
+    )
+    problem = (
+        error.problem
+        if has_usable_message
+        else "unknown alias (*) or tag (!); put text that starts with * or ! into quotes"
+    )
+    if error.context == "expected a single document in the stream":
+        problem = "a file can have only one job; remove this `---`"
+    return f"line {error.problem_mark.line + 1}, column {error.problem_mark.column + 1}: {problem}"
+
 
 MAX_FILE_CHARACTERS = 1024 * 1024  # characters of a job file; the server accepts as many bytes
 MAX_DUPLICATES = 200  # to report; aliases can repeat one very often
@@ -270,3 +358,96 @@ def _keep_numbers_as_written(spec: Any, spec_with_text_numbers: Any) -> Any:
     if not isinstance(spec, dict):
         return spec
     return spec | {name: spec_with_text_numbers[name] for name in AS_WRITTEN if name in spec}
+
+
+def needs_folder(spec: Mapping[str, Any], folder: Path) -> bool:
+    """Return whether to upload ``folder``, the job file's own, as the job's working directory.
+
+    Never do so if the spec names a ``bundle``, which is code that was uploaded before. Otherwise do
+    so if the runtime is built from files, or if the command names something in the folder. Raises
+    BadInput if that would upload a home folder.
+    """
+    if spec.get("bundle") is not None:
+        return False
+    runtime = spec.get("runtime")
+    runtime_has_files = isinstance(runtime, dict) and (
+        runtime.get("requirements") or runtime.get("project")
+    )
+    if not runtime_has_files and not _names_local_code(spec.get("command"), folder):
+        return False
+    refuse_home_folder(folder, "write `working_dir: {}` in the job file")
+    return True
+
+
+def refuse_home_folder(folder: Path, remedy: str) -> None:
+    """Raise BadInput if ``folder`` is or contains the user's home folder.
+
+    ``remedy`` tells the user how to set ``working_dir``. It is a template with ``{}`` for the
+    value, such as "add `--set working_dir={}`".
+    """
+    if Path(os.path.expanduser("~")).resolve().is_relative_to(folder.resolve()):
+        raise BadInput(
+            "is required here, because the default would upload your home folder "
+            "with its keys. Move the job to a folder of its own. "
+            f"To upload it anyway, {remedy.format('.')}. "
+            f"To upload nothing, {remedy.format('null')}",
+            field="working_dir",
+        )
+
+
+def refuse_written_secrets(written: Mapping[str, Any]) -> None:
+    """Raise BadInput if a job file has the values of secrets.
+
+    The file is part of its folder, which all viewers of the job can download.
+    """
+    field = find_written_secret(written)
+    if field:
+        raise BadInput(
+            "is required here, because the default could upload this job file with "
+            f"a secret value in `{field}`. Write null there to read the value from your "
+            "environment, or list the file in .keepstepignore and set `working_dir: .`",
+            field="working_dir",
+        )
+
+
+def _names_local_code(command: Any, folder: Path) -> bool:
+    """Return whether a job's command runs, or otherwise names, a file or module in ``folder``."""
+    try:
+        words = (
+            command_line.split_command(command)
+            if isinstance(command, str)
+            else [str(word) for word in command]
+        )
+    except (TypeError, ValueError):  # the server explains a bad command
+        return False
+    # A relative script counts even if it does not exist. Then the error about a typo can name the
+    # most similar file of the folder.
+    if words and _runs_relative_script(words):
+        return True
+    ends_with_inline_code = len(words) >= 2 and words[-2] == "-c"
+    if ends_with_inline_code:
+        # As in `bash -c "..."`, the last word is code, so look at its words too. That code may
+        # change its folder, so its paths count only if they exist here.
+        words += [word.strip("\"';()") for word in words[-1].split()]
+    modules = [module.partition(".")[0] for option, module in pairwise(words) if option == "-m"]
+    if any(
+        os.path.isdir(folder / module) or os.path.isfile(folder / f"{module}.py")
+        for module in modules
+        if module.isidentifier()
+    ):
+        return True
+    return any(os.path.isfile(folder / word) for word in words if _stays_inside(word))
+
+
+def _runs_relative_script(words: list[str]) -> bool:
+    """Return whether a command starts a script by a path inside its working directory."""
+    # ``rank_command`` looks through a launch tool such as torchrun, to what each rank runs.
+    program = command_line.find_python_program(rank_command("pytorch", words))
+    if program is not None and program.kind == "script":
+        return _stays_inside(program.argv[0])
+    return words[0].startswith("./") and _stays_inside(words[0])
+
+
+def _stays_inside(path: str) -> bool:
+    """Return whether ``path`` is relative, and does not lead out of the folder where it begins."""
+    return is_plain_path(posixpath.normpath(path))

@@ -21,10 +21,11 @@ from typing import Any
 
 import jax
 
-from keepstep.frameworks.base import AllReduce
+from keepstep.frameworks.base import AllReduce, PlainAdapter
 from keepstep.frameworks.jax import distributed as jax_group
 from keepstep.frameworks.jax import measurements
 from keepstep.frameworks.jax.arrays import (
+    JaxHyperparameters,
     array_to_node,
     fingerprint_replica,
     from_node,
@@ -32,18 +33,15 @@ from keepstep.frameworks.jax.arrays import (
     node_to_array,
     to_node,
 )
-from keepstep.frameworks.jax.hyperparameters import JaxHyperparameters
-from keepstep.frameworks.plain import PlainAdapter
 from keepstep.patches.jax import ARRAYS, JOIN
 from keepstep.protocol.rank_config import RankConfig
 from keepstep.protocol.reasons import EventReason
-from keepstep.snapshot.verification.selection import MAJOR_ARRAYS, choose_arrays, select_from_state
-from keepstep.snapshot.verification.sketch import LeafSelector, ReadingKind, SelectedLeaves
+from keepstep.snapshot.sampling import MAJOR_ARRAYS, choose_arrays, select_from_state
+from keepstep.snapshot.sketch import LeafSelector, ReadingKind, SelectedLeaves
 from keepstep.state.arrays import NNX_CLASSES, is_array, isinstance_by_name
-from keepstep.state.parts import is_generator
+from keepstep.state.parts import DEQUE, is_generator, pack_sequences, unpack_sequences
 from keepstep.state.rank_local import RankLocalState
 from keepstep.state.saved_arrays import load_tree
-from keepstep.state.sequences import DEQUE, pack_sequences, unpack_sequences
 from keepstep.state.tree import MAPPINGS, StateError, are_scalars, flatten_tree
 
 STALE_ARRAYS_WARNING = (

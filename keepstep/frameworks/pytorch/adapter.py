@@ -26,42 +26,54 @@ from torch.distributed.tensor import DTensor
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader
 
-from keepstep.common.network.agreement import KeyValueStore
+from keepstep.common.agreement import KeyValueStore
 from keepstep.dataloading.stateful_loader import begin_restored_epoch
-from keepstep.frameworks.base import AllReduce, CopyGate, FrameworkAdapter
-from keepstep.frameworks.plain import refuse_unsupported_part
+from keepstep.frameworks.base import AllReduce, CopyGate, FrameworkAdapter, refuse_unsupported_part
+from keepstep.frameworks.pytorch import measurements
 from keepstep.frameworks.pytorch.device import (
     CPU,
     choose_device,
     get_torch_random_state,
     set_torch_random_state,
 )
-from keepstep.frameworks.pytorch.distributed.default_group import create_group
-from keepstep.frameworks.pytorch.distributed.gloo_threads import wait_for_gloo_threads
-from keepstep.frameworks.pytorch.distributed.process_groups import watch_collectives
-from keepstep.frameworks.pytorch.distributed.timeouts import lift_timeouts
-from keepstep.frameworks.pytorch.monitoring import measurements, sizes
-from keepstep.frameworks.pytorch.monitoring.device_queue import TorchQueue
-from keepstep.frameworks.pytorch.monitoring.timing import TimingHooks
-from keepstep.frameworks.pytorch.state.accumulation import (
-    AccumulationTracker,
-    list_unsynced,
-    restore_unsynced,
-    restore_window,
+from keepstep.frameworks.pytorch.measurements import TorchQueue
+from keepstep.frameworks.pytorch.process_groups import (
+    create_group,
+    lift_timeouts,
+    wait_for_gloo_threads,
+    watch_collectives,
 )
-from keepstep.frameworks.pytorch.state.ddp_buckets import BucketOrder, track_bucket_orders
 from keepstep.frameworks.pytorch.state.deepspeed import (
     DeepSpeedState,
     find_engine_state,
     is_replicated,
     is_saved_by,
 )
-from keepstep.frameworks.pytorch.state.flat_params import FlatModule, is_flattened
-from keepstep.frameworks.pytorch.state.hyperparameters import TorchHyperparameters
-from keepstep.frameworks.pytorch.state.lora import describe_lora_adapters
-from keepstep.frameworks.pytorch.state.modules import load_module, module_state, weight_names
-from keepstep.frameworks.pytorch.state.optimizer_tensors import OptimizerTensorFinder
-from keepstep.frameworks.pytorch.state.optimizers import load_optimizer
+from keepstep.frameworks.pytorch.state.fsdp import (
+    FlatModule,
+    is_flattened,
+    reshard_at_each_step,
+    reshard_models,
+)
+from keepstep.frameworks.pytorch.state.gradients import (
+    AccumulationTracker,
+    BucketOrder,
+    list_unsynced,
+    restore_unsynced,
+    restore_window,
+    track_bucket_orders,
+)
+from keepstep.frameworks.pytorch.state.modules import (
+    PartStructure,
+    RequiresGradTracker,
+    describe_lora_adapters,
+    load_module,
+    module_state,
+    module_structure,
+    optimizer_structure,
+    weight_names,
+)
+from keepstep.frameworks.pytorch.state.optimizers import TorchHyperparameters, load_optimizer
 from keepstep.frameworks.pytorch.state.placement import (
     DevicePlacement,
     record_placement,
@@ -81,14 +93,8 @@ from keepstep.frameworks.pytorch.state.sharded import (
     refuse_unsharded,
     tensor_to_node,
 )
-from keepstep.frameworks.pytorch.state.structure_changes import (
-    PartStructure,
-    RequiresGradTracker,
-    module_structure,
-    optimizer_structure,
-)
-from keepstep.frameworks.pytorch.state.unsharded import reshard_at_each_step, reshard_models
-from keepstep.frameworks.pytorch.state.update_hooks import announce_updates
+from keepstep.frameworks.pytorch.state.steady_tensors import OptimizerTensorFinder, announce_updates
+from keepstep.frameworks.pytorch.timing import TimingHooks
 from keepstep.frameworks.pytorch.wrappers import (
     find_ddp_modules,
     find_grad_scaler,
@@ -105,22 +111,23 @@ from keepstep.patches.pytorch import (
     TIMEOUTS,
 )
 from keepstep.protocol.rank_config import RankConfig, RankPosition
-from keepstep.snapshot.async_copy.mutation_guard import OptimizerTensors
-from keepstep.snapshot.verification.sketch import LeafSelector
+from keepstep.snapshot.sketch import LeafSelector
+from keepstep.snapshot.writing.mutation_guard import OptimizerTensors
 from keepstep.state.arrays import isinstance_by_name
 from keepstep.state.in_place import is_tree
 from keepstep.state.parts import (
     capture_part,
     derive_seed,
     get_random_state,
+    pack_sequences,
     reseed_generators,
     reseed_global_generators,
     restore_part,
     set_random_state,
+    unpack_sequences,
 )
 from keepstep.state.rank_local import RankLocalState
 from keepstep.state.saved_arrays import load_tree
-from keepstep.state.sequences import pack_sequences, unpack_sequences
 from keepstep.state.shards import ENGINE
 from keepstep.state.tree import StateError
 
@@ -595,7 +602,7 @@ class TorchAdapter(FrameworkAdapter):
         return partial(measurements.prepare_all_reduce, self.device)
 
     def gradient_bytes(self, parts: dict[str, Any]) -> int | None:
-        return sizes.gradient_bytes(parts)
+        return measurements.gradient_bytes(parts)
 
     def close(self) -> None:
         if self.timing:

@@ -54,7 +54,7 @@ _SAME_CONFIG = "let LightningCLI replace the configuration file of its first sta
 HOOKS = {
     "jax": LibraryHook("keepstep.frameworks.jax.distributed", "tell JAX where the other ranks are"),
     "torch": LibraryHook(
-        "keepstep.frameworks.pytorch.distributed.process_groups",
+        "keepstep.frameworks.pytorch.process_groups",
         "count steps or keep other users out of process groups",
     ),
     "transformers.trainer": LibraryHook(
@@ -91,21 +91,19 @@ HOOKS = {
     ),
     "keras": LibraryHook("keepstep.integrations.keras.entry:hook_keras", trains="Model.fit"),
     "tf_keras": LibraryHook("keepstep.integrations.keras.entry:hook_keras", trains="Model.fit"),
-    "wandb": LibraryHook("keepstep.integrations.trackers.wandb:hook_wandb", _SAME_RUN),
-    "mlflow.tracking.client": LibraryHook(
-        "keepstep.integrations.trackers.mlflow:hook_mlflow", _SAME_RUN
-    ),
+    "wandb": LibraryHook("keepstep.integrations.trackers:hook_wandb", _SAME_RUN),
+    "mlflow.tracking.client": LibraryHook("keepstep.integrations.trackers:hook_mlflow", _SAME_RUN),
     "lightning.pytorch.loggers.csv_logs": LibraryHook(
-        "keepstep.integrations.trackers.lightning_csv:hook_csv_logger", _SAME_RUN
+        "keepstep.integrations.lightning.csv_logs:hook_csv_logger", _SAME_RUN
     ),
     "pytorch_lightning.loggers.csv_logs": LibraryHook(
-        "keepstep.integrations.trackers.lightning_csv:hook_csv_logger", _SAME_RUN
+        "keepstep.integrations.lightning.csv_logs:hook_csv_logger", _SAME_RUN
     ),
 }
 _WATCHED = {**SEED_FUNCTIONS, **HOOKS}
 _OLDEST_PYTHON = (3, 10)
 _STEP_DOWN = """import sys
-from keepstep.protocol.protection import ProtectionLevel, ProtectionReport
+from keepstep.protocol.report import ProtectionLevel, ProtectionReport
 from keepstep.run.step_down import step_down
 step_down(ProtectionReport(ProtectionLevel.NONE, *sys.argv[1:]))"""
 
@@ -263,8 +261,9 @@ def _report_crash() -> None:
     if error is None or "keepstep" not in sys.modules:
         return
     import_module("keepstep.common.training_exit").record_uncaught(error)
-    if import_module("keepstep.run.reporting.crashes").is_crash(error):
-        import_module("keepstep.run.reporting.errors").report_crash(error)
+    errors = import_module("keepstep.run.errors")
+    if errors.is_crash(error):
+        errors.report_crash(error)
 
 
 if __name__ == "sitecustomize":

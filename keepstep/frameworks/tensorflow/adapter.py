@@ -25,13 +25,12 @@ import numpy as np
 import tensorflow as tf
 from tensorflow.python.ops import resource_variable_ops as resources
 
-from keepstep.common.network.store import open_store
-from keepstep.frameworks.base import AllReduce, FrameworkAdapter
+from keepstep.common.agreement import open_store
+from keepstep.frameworks.base import AllReduce, FrameworkAdapter, refuse_unsupported_part
 from keepstep.frameworks.gpu_presence import require_gpus
-from keepstep.frameworks.plain import refuse_unsupported_part
 from keepstep.frameworks.tensorflow import legacy_keras, measurements
-from keepstep.frameworks.tensorflow.hyperparameters import KerasHyperparameters
 from keepstep.frameworks.tensorflow.keras_variables import (
+    KerasHyperparameters,
     pair_with_replicas,
     replicas_of,
     unwrap_variable,
@@ -39,8 +38,8 @@ from keepstep.frameworks.tensorflow.keras_variables import (
 from keepstep.frameworks.tensorflow.multi_worker import join_workers
 from keepstep.patches.tensorflow import MODULES, UNEVEN_BATCHES
 from keepstep.protocol.rank_config import RankConfig
-from keepstep.snapshot.verification.selection import choose_arrays
-from keepstep.snapshot.verification.sketch import LeafSelector, ReadingKind, SelectedLeaves
+from keepstep.snapshot.sampling import choose_arrays
+from keepstep.snapshot.sketch import LeafSelector, ReadingKind, SelectedLeaves
 from keepstep.state.parts import (
     capture_part,
     get_random_state,

@@ -16,7 +16,7 @@ import tensorflow as tf
 from tensorflow.python.distribute.collective_all_reduce_strategy import CollectiveAllReduceExtended
 from tensorflow.python.eager import context
 
-from keepstep.common.network.listener_guard import listen_only_at
+from keepstep.common.untrusted_peers import listen_only_at
 from keepstep.frameworks.registry import KERAS_3_FIT
 from keepstep.patches.tensorflow import FIT_ON_WORKERS, WORKERS
 from keepstep.protocol.rank_config import RankPosition

@@ -15,7 +15,7 @@ from typing import Any
 
 import tensorflow as tf
 
-from keepstep.common.network.listener_guard import listen_only_at
+from keepstep.common.untrusted_peers import listen_only_at
 from keepstep.frameworks.gpu_presence import require_gpus
 from keepstep.frameworks.registry import tf_config_variables
 from keepstep.frameworks.tensorflow.adapter import TensorFlowAdapter

@@ -10,13 +10,11 @@ import tensorflow as tf
 from keepstep.frameworks.gpu_presence import require_gpus
 from keepstep.frameworks.tensorflow.adapter import TensorFlowAdapter, is_optimizer
 from keepstep.integrations.keras.callback import KeepStep
-from keepstep.integrations.keras.fallback import fit_with_backups
-from keepstep.integrations.keras.fit_call import FitCall
-from keepstep.integrations.trainers.auto_callback import find_limit
-from keepstep.integrations.trainers.hyperparameters import describe_keras
-from keepstep.protocol.protection import ProtectionLevel, ProtectionReport
+from keepstep.integrations.keras.fallback import FitCall, fit_with_backups
+from keepstep.integrations.trainers.entry import describe_keras, find_limit
 from keepstep.protocol.rank_config import RankConfig
 from keepstep.protocol.reasons import EventReason
+from keepstep.protocol.report import ProtectionLevel, ProtectionReport
 from keepstep.run.stages.caller import find_caller
 from keepstep.run.start import current_or_start
 from keepstep.run.step_down import find_run

@@ -25,20 +25,24 @@ from weakref import WeakKeyDictionary, WeakSet
 
 import tensorflow as tf
 
-from keepstep.common.progress import PROGRESS
+from keepstep.common.stopwatch import PROGRESS
 from keepstep.data import Batches
-from keepstep.frameworks.plain import refuse_keras_backend
+from keepstep.frameworks.base import refuse_keras_backend
 from keepstep.frameworks.tensorflow import legacy_keras
 from keepstep.frameworks.tensorflow.keras_variables import assign_variables, read_variables
-from keepstep.integrations.keras.fallback import fit_with_backups
-from keepstep.integrations.keras.fit_call import FitCall, pick_numbers
-from keepstep.integrations.keras.fit_input import FitInput
-from keepstep.integrations.keras.replay import BatchReplay, EpochReplay, FitPosition, ReplayCallback
-from keepstep.integrations.keras.timing import get_fetch_timer
+from keepstep.integrations.keras.fallback import FitCall, fit_with_backups, pick_numbers
+from keepstep.integrations.keras.fit_input import (
+    BatchReplay,
+    EpochReplay,
+    FitInput,
+    FitPosition,
+    ReplayCallback,
+    get_fetch_timer,
+)
 from keepstep.integrations.trainers.attribute_tracking import AttributeTracker, name_by_class
 from keepstep.patches.tensorflow import CALLBACK_ORDER
-from keepstep.protocol.protection import ProtectionReport
 from keepstep.protocol.reasons import EventReason
+from keepstep.protocol.report import ProtectionReport
 from keepstep.run.api import Run
 from keepstep.run.training import TrainerOptions, Training
 from keepstep.state.tree import StateError

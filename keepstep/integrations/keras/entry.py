@@ -19,16 +19,15 @@ from typing import TYPE_CHECKING, Any
 
 from keepstep.common.user_code import note_trainer_caller
 from keepstep.frameworks.site.sitecustomize import CALLBACKS_VARIABLE
-from keepstep.integrations.keras.fallback import fit_with_backups, tolerate_torn_backup
-from keepstep.integrations.keras.fit_call import FitCall
-from keepstep.integrations.trainers.auto_callback import (
+from keepstep.integrations.keras.fallback import FitCall, fit_with_backups, tolerate_torn_backup
+from keepstep.integrations.trainers.entry import (
     find_script_run,
     step_aside_in_thread,
 )
 from keepstep.patches.patch import PatchMismatch
 from keepstep.patches.tensorflow import FIT, LEGACY_RESUME, RESUME
-from keepstep.protocol.protection import ProtectionLevel, ProtectionReport
 from keepstep.protocol.rank_config import read_environment
+from keepstep.protocol.report import ProtectionLevel, ProtectionReport
 from keepstep.run.claim import CONCURRENT_TRAININGS, claim_for_trainer, find_other_launcher
 from keepstep.run.step_down import step_down
 from keepstep.state.arrays import isinstance_by_name

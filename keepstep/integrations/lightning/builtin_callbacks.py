@@ -13,7 +13,7 @@ from torch.optim.swa_utils import AveragedModel
 
 from keepstep.frameworks.pytorch.wrappers import find_ddp_modules
 from keepstep.integrations.lightning.import_names import callback_class
-from keepstep.patches.lightning import UNFREEZING
+from keepstep.patches.trainers import UNFREEZING
 
 if TYPE_CHECKING:
     from lightning.pytorch import Callback, Trainer

@@ -9,14 +9,19 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from keepstep.common.progress import PROGRESS
+from keepstep.common.stopwatch import PROGRESS
 from keepstep.integrations.lightning.fallback import FitFallback
 from keepstep.integrations.lightning.import_names import callback_bases, describe_mismatch
-from keepstep.integrations.trainers.auto_callback import is_added_callback, is_left_to_script
-from keepstep.integrations.trainers.hyperparameters import describe_lightning
-from keepstep.integrations.trainers.support import TrainerPatches, Unsupported, is_in_job
+from keepstep.integrations.trainers.entry import (
+    TrainerPatches,
+    Unsupported,
+    describe_lightning,
+    is_added_callback,
+    is_in_job,
+    is_left_to_script,
+)
 from keepstep.patches.patch import PatchMismatch
-from keepstep.protocol.protection import ProtectionReport
+from keepstep.protocol.report import ProtectionReport
 from keepstep.run.stages.caller import find_caller
 from keepstep.run.step_down import step_down
 

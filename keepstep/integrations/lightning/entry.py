@@ -11,14 +11,14 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
-from keepstep.integrations.trainers.auto_callback import (
+from keepstep.integrations.trainers.entry import (
     ensure_one_callback,
     find_script_run,
     is_added_callback,
     step_aside_in_thread,
 )
 from keepstep.integrations.trainers.resizing import has_shrunk
-from keepstep.patches.lightning import ADD_CALLBACK, NODE_COUNT, SAVED_CONFIG
+from keepstep.patches.trainers import ADD_CALLBACK, NODE_COUNT, SAVED_CONFIG
 from keepstep.protocol.rank_config import read_environment
 
 if TYPE_CHECKING:
@@ -69,7 +69,7 @@ def _fit_with_callback(
     """Stand in for ``Trainer.fit``: add our callback, run the original ``fit``, and clean up."""
     from keepstep.common.user_code import note_trainer_caller
     from keepstep.integrations.lightning.callback import KeepStep
-    from keepstep.integrations.trainers.support import remove_patches
+    from keepstep.integrations.trainers.entry import remove_patches
     from keepstep.run.step_down import leave_trainer, note_termination
 
     has_script_callback = any(

@@ -1,4 +1,7 @@
-"""Resumes a fit from Lightning's own checkpoints, where KeepStep cannot take snapshots."""
+"""Resumes a fit from Lightning's own checkpoints, where KeepStep cannot take snapshots.
+
+Lightning writes shards in place, so a kill may leave any of them cut off.
+"""
 
 from __future__ import annotations
 
@@ -8,17 +11,18 @@ from contextlib import nullcontext
 from functools import partial
 from inspect import signature
 from pathlib import Path
+from pickle import UnpicklingError
 from typing import TYPE_CHECKING, Any
+from zipfile import is_zipfile
 
 from keepstep.common.protection_reports import STEP_COUNTER_MODULE
-from keepstep.integrations.lightning.checkpoint_files import is_intact
 from keepstep.integrations.lightning.import_names import FINDERS, callback_class
-from keepstep.integrations.trackers.identity import is_restart
+from keepstep.integrations.trackers import is_restart
+from keepstep.integrations.trainers.entry import TrainerPatches
 from keepstep.integrations.trainers.fallback import CheckpointFallback, OwnCheckpoint
-from keepstep.integrations.trainers.support import TrainerPatches
-from keepstep.patches.lightning import OWN_RESUME
 from keepstep.patches.patch import PatchMismatch
-from keepstep.protocol.protection import ProtectionReport
+from keepstep.patches.trainers import OWN_RESUME
+from keepstep.protocol.report import ProtectionReport
 from keepstep.run.stages.caller import StageCaller
 
 if TYPE_CHECKING:
@@ -117,3 +121,35 @@ def _saves_training(callback: Callback) -> bool:
     """Whether a checkpoint callback writes checkpoints from which a fit can resume."""
     saves = getattr(callback, "save_top_k", 0) or getattr(callback, "save_last", False)
     return bool(saves) and not getattr(callback, "save_weights_only", False)
+
+
+def is_intact(path: Path, ranks: int) -> bool:
+    """Whether this node sees the whole checkpoint: one file, or a folder from DeepSpeed or FSDP."""
+    # torch.save writes a zip file, whose index is at its end. So a file that is cut off fails
+    # ``is_zipfile``.
+    if not path.is_dir():
+        return is_zipfile(path)
+    if not all(map(is_zipfile, path.rglob("*.pt"))):
+        return False
+    deepspeed_tag = path / "latest"  # DeepSpeed writes it last
+    if deepspeed_tag.exists():
+        if deepspeed_tag.stat().st_size == 0:
+            return False
+        # With ZeRO, each rank has such a file. Without it, there are none.
+        rank_files = len(list(path.glob("*/*_optim_states.pt")))
+        return rank_files == 0 or rank_files >= ranks
+    # An FSDP checkpoint has the shards, and the rest of Lightning's state in meta.pt.
+    return (path / "meta.pt").exists() and _has_all_shards(path)
+
+
+def _has_all_shards(path: Path) -> bool:
+    """Whether the files of a distributed checkpoint are as long as its metadata says."""
+    # Import it late, because the fallback must also load with a torch that lacks it.
+    from torch.distributed.checkpoint import FileSystemReader
+
+    try:
+        pieces = FileSystemReader(path).read_metadata().storage_data.values()
+        sizes = {file.name: file.stat().st_size for file in path.iterdir()}
+    except (OSError, EOFError, UnpicklingError):
+        return False
+    return all(piece.offset + piece.length <= sizes.get(piece.relative_path, 0) for piece in pieces)

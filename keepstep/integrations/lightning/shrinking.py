@@ -13,6 +13,7 @@ import torch
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, IterableDataset
 
 from keepstep.frameworks.pytorch.loaders.batch_groups import group_batches
+from keepstep.integrations.trainers.entry import TrainerPatches
 from keepstep.integrations.trainers.resizing import (
     GlobalBatch,
     SizeObstacle,
@@ -20,8 +21,7 @@ from keepstep.integrations.trainers.resizing import (
     keep_running_statistics,
     list_served_ranks,
 )
-from keepstep.integrations.trainers.support import TrainerPatches
-from keepstep.patches.lightning import FIT_SHRINKING
+from keepstep.patches.trainers import FIT_SHRINKING
 from keepstep.protocol.rank_config import read_environment
 
 if TYPE_CHECKING:

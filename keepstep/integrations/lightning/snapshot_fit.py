@@ -20,27 +20,25 @@ from typing import TYPE_CHECKING, Any
 
 from torch.utils.data import DataLoader
 
-from keepstep.common.progress import PROGRESS
+from keepstep.common.stopwatch import PROGRESS
 from keepstep.frameworks.pytorch.loaders.replay import suppress_loaders
 from keepstep.frameworks.pytorch.state.deepspeed import has_open_window
-from keepstep.frameworks.pytorch.state.structure_changes import optimizer_structure
+from keepstep.frameworks.pytorch.state.modules import optimizer_structure
 from keepstep.frameworks.pytorch.wrappers import is_deepspeed_engine
 from keepstep.integrations.lightning.builtin_callbacks import CallbackState, find_callback_states
-from keepstep.integrations.lightning.checkpoint_files import is_intact
-from keepstep.integrations.lightning.fallback import FitFallback
+from keepstep.integrations.lightning.csv_logs import read_log_positions, rewind_logs
+from keepstep.integrations.lightning.fallback import FitFallback, is_intact
 from keepstep.integrations.lightning.import_names import FINDERS, callback_class
 from keepstep.integrations.lightning.shrinking import FitShrinking
-from keepstep.integrations.trackers.lightning_csv import read_log_positions, rewind_logs
-from keepstep.integrations.trainers.auto_callback import is_left_to_script
-from keepstep.integrations.trainers.support import TrainerPatches
+from keepstep.integrations.trainers.entry import TrainerPatches, is_left_to_script
 from keepstep.integrations.trainers.training import (
     ModuleModes,
     TrainerStage,
     announce_skipped,
     check_support,
 )
-from keepstep.patches.data import WORKER_SEEDS
-from keepstep.patches.lightning import FIT_LOOP, FIT_SHRINKING
+from keepstep.patches.pytorch import WORKER_SEEDS
+from keepstep.patches.trainers import FIT_LOOP, FIT_SHRINKING
 from keepstep.protocol.reasons import EventReason
 from keepstep.state.model_files import (
     GONE,

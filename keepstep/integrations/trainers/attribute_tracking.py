@@ -13,9 +13,12 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
 from typing import Any
 
-from keepstep.integrations.trainers.attribute_rules import (
+from keepstep.integrations.trainers.attribute_watches import (
     KERAS,
     TRAINERS,
+    OwnerWatch,
+    Watch,
+    WatchScope,
     has_state_dict,
     is_callback,
     is_file_writer,
@@ -24,7 +27,6 @@ from keepstep.integrations.trainers.attribute_rules import (
     package_of,
     read_fields,
 )
-from keepstep.integrations.trainers.attribute_watches import OwnerWatch, Watch, WatchScope
 from keepstep.protocol.reasons import EventReason
 from keepstep.state.arrays import isinstance_by_name
 from keepstep.state.model_files import (
@@ -224,7 +226,7 @@ def _list_holders(name: str, owner: Any) -> Iterator[tuple[str, Any, frozenset[s
     """Yield (name, object, attributes of FSDP or DeepSpeed) for an owner or its modules."""
     if is_module(owner):
         # Import it late, because it imports torch.
-        from keepstep.frameworks.pytorch.state.flat_params import iter_user_modules
+        from keepstep.frameworks.pytorch.state.fsdp import iter_user_modules
 
         yield from iter_user_modules(name, owner)
     elif package_of(type(owner)) not in (*TRAINERS, "keepstep") and not isinstance_by_name(

@@ -17,15 +17,14 @@ from typing import Any, NamedTuple
 
 from keepstep.integrations.trainers.resizing import SizeObstacle, keep_size
 from keepstep.protocol.node_files import NodeFiles, write_atomically
-from keepstep.protocol.protection import ProtectionLevel, ProtectionReport
 from keepstep.protocol.rank_config import read_environment
 from keepstep.protocol.reasons import EventReason
+from keepstep.protocol.report import ProtectionLevel, ProtectionReport
 from keepstep.run.claim import is_worker
-from keepstep.run.stages.caller import StageCaller
-from keepstep.run.stages.records import CONCURRENT, find_record, has_record
+from keepstep.run.stages.caller import CONCURRENT, StageCaller, find_record, has_record
 from keepstep.run.stages.sequence import KEY_CHANGED
 from keepstep.run.step_down import leave_warning
-from keepstep.state.stage_keys import StageKey, StageSummary, find_saved_stage, name_differences
+from keepstep.state.saved_stages import StageKey, StageSummary, find_saved_stage, name_differences
 
 
 class OwnCheckpoint(NamedTuple):

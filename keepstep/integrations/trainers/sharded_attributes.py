@@ -10,16 +10,15 @@ from typing import Any
 
 import torch
 
-from keepstep.frameworks.pytorch.state.flat_params import (
+from keepstep.frameworks.pytorch.state.fsdp import (
     FlatModule,
     FlatShard,
     is_flattened,
     iter_user_modules,
+    reshard_at_each_step,
 )
 from keepstep.frameworks.pytorch.state.modules import module_state
-from keepstep.frameworks.pytorch.state.unsharded import reshard_at_each_step
 from keepstep.frameworks.pytorch.wrappers import is_deepspeed_engine, unwrap_module
-from keepstep.integrations.trainers.attribute_rules import list_managed
 from keepstep.integrations.trainers.attribute_watches import (
     SAMPLED_IN_TENSOR,
     FieldsWatch,
@@ -27,6 +26,7 @@ from keepstep.integrations.trainers.attribute_watches import (
     Watch,
     WatchScope,
     WholeWatch,
+    list_managed,
     make_sample_index,
 )
 from keepstep.state.elastic import trees_equal

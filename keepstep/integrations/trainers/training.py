@@ -22,7 +22,7 @@ from keepstep.frameworks.pytorch.adapter import check_torch
 from keepstep.frameworks.pytorch.loaders.replay import DataPosition
 from keepstep.frameworks.pytorch.wrappers import find_ddp_modules
 from keepstep.integrations.trainers.attribute_tracking import AttributeTracker, name_by_class
-from keepstep.integrations.trainers.auto_callback import find_limit
+from keepstep.integrations.trainers.entry import Unsupported, find_limit
 from keepstep.integrations.trainers.resizing import (
     GlobalBatch,
     SizeObstacle,
@@ -31,10 +31,9 @@ from keepstep.integrations.trainers.resizing import (
     has_shrunk,
     keep_size,
 )
-from keepstep.integrations.trainers.support import Unsupported
-from keepstep.protocol.protection import ProtectionReport
 from keepstep.protocol.rank_config import read_environment
 from keepstep.protocol.reasons import EventReason
+from keepstep.protocol.report import ProtectionReport
 from keepstep.run.claim import CONCURRENT_TRAININGS, claim_for_trainer, find_other_launcher
 from keepstep.run.stages.caller import StageCaller
 from keepstep.run.start import current_or_start

@@ -23,11 +23,15 @@ from transformers import TrainerCallback
 from transformers import trainer as library
 from transformers.trainer_callback import ExportableState
 
-from keepstep.common.progress import PROGRESS
+from keepstep.common.stopwatch import PROGRESS
 from keepstep.frameworks.pytorch.adapter import check_torch
 from keepstep.frameworks.pytorch.wrappers import unwrap_module
-from keepstep.integrations.trainers.auto_callback import has_script_restored, is_left_to_script
-from keepstep.integrations.trainers.support import TrainerPatches, Unsupported
+from keepstep.integrations.trainers.entry import (
+    TrainerPatches,
+    Unsupported,
+    has_script_restored,
+    is_left_to_script,
+)
 from keepstep.integrations.trainers.training import (
     TrainerStage,
     announce_skipped,
@@ -38,9 +42,9 @@ from keepstep.integrations.transformers.fallback import UPGRADE, TrainerFallback
 from keepstep.integrations.transformers.log_history import LogHistoryEncoder, decode_log_history
 from keepstep.integrations.transformers.shrinking import TrainerShrinking
 from keepstep.integrations.transformers.trainer_loop import LoopPosition, TrainerLoop
-from keepstep.patches.data import WORKER_SEEDS
 from keepstep.patches.patch import PatchMismatch
-from keepstep.patches.transformers import FIRST_STEP, LOOP
+from keepstep.patches.pytorch import WORKER_SEEDS
+from keepstep.patches.trainers import FIRST_STEP, LOOP
 from keepstep.protocol.reasons import EventReason
 from keepstep.state.model_files import (
     GONE,

@@ -12,21 +12,21 @@ from functools import cache
 from typing import TYPE_CHECKING, Any
 
 from keepstep.common.user_code import note_trainer_caller
-from keepstep.integrations.trainers.auto_callback import (
+from keepstep.integrations.trainers.entry import (
+    describe_transformers,
     find_script_run,
     has_script_restored,
+    remove_patches,
     step_aside_in_thread,
 )
-from keepstep.integrations.trainers.hyperparameters import describe_transformers
 from keepstep.integrations.trainers.resizing import has_shrunk
-from keepstep.integrations.trainers.support import remove_patches
 from keepstep.integrations.transformers.fallback import (
     UPGRADE,
     TrainerFallback,
     accept_own_output,
 )
-from keepstep.patches.transformers import ENTRY, OUTPUT_DIR, TRAINER_SHRINKING
-from keepstep.protocol.protection import ProtectionLevel, ProtectionReport
+from keepstep.patches.trainers import ENTRY, OUTPUT_DIR, TRAINER_SHRINKING
+from keepstep.protocol.report import ProtectionLevel, ProtectionReport
 from keepstep.run.stages.caller import find_caller
 from keepstep.run.step_down import leave_trainer, step_down
 from keepstep.state.arrays import isinstance_by_name

@@ -16,14 +16,12 @@ import torch
 import torch.distributed as dist
 
 from keepstep.common.file_formats import is_complete_file
-from keepstep.integrations.trackers.identity import is_restart
-from keepstep.integrations.trainers.auto_callback import has_script_restored
+from keepstep.integrations.trackers import is_restart
+from keepstep.integrations.trainers.entry import has_script_restored, is_in_job
 from keepstep.integrations.trainers.fallback import CheckpointFallback
-from keepstep.integrations.trainers.support import is_in_job
-from keepstep.protocol.protection import ProtectionLevel, ProtectionReport
 from keepstep.protocol.rank_config import read_environment
-from keepstep.run.stages.caller import StageCaller, hash_value
-from keepstep.run.stages.records import has_record, leave_record
+from keepstep.protocol.report import ProtectionLevel, ProtectionReport
+from keepstep.run.stages.caller import StageCaller, has_record, hash_value, leave_record
 from keepstep.run.step_down import step_down
 
 if TYPE_CHECKING:

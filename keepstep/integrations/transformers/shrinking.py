@@ -15,6 +15,7 @@ from accelerate.data_loader import BatchSamplerShard, DataLoaderShard, SeedableR
 from torch.utils.data import BatchSampler, DataLoader, SequentialSampler
 
 from keepstep.frameworks.pytorch.loaders.batch_groups import group_batches
+from keepstep.integrations.trainers.entry import TrainerPatches
 from keepstep.integrations.trainers.resizing import (
     GlobalBatch,
     SizeObstacle,
@@ -22,8 +23,7 @@ from keepstep.integrations.trainers.resizing import (
     keep_running_statistics,
     list_served_ranks,
 )
-from keepstep.integrations.trainers.support import TrainerPatches
-from keepstep.patches.transformers import COUNT_TOKENS, TRAINER_SHRINKING
+from keepstep.patches.trainers import COUNT_TOKENS, TRAINER_SHRINKING
 from keepstep.protocol.rank_config import read_environment
 
 if TYPE_CHECKING:

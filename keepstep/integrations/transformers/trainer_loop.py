@@ -19,9 +19,9 @@ from typing import TYPE_CHECKING, Any, Protocol
 from transformers import trainer as library
 from transformers.trainer_utils import has_length
 
-from keepstep.integrations.trainers.support import TrainerPatches
+from keepstep.integrations.trainers.entry import TrainerPatches
 from keepstep.patches.patch import limit_to_thread
-from keepstep.patches.transformers import EPOCH_METHOD, LOOP
+from keepstep.patches.trainers import EPOCH_METHOD, LOOP
 
 if TYPE_CHECKING:
     from torch.utils.data import DataLoader

@@ -1,8 +1,10 @@
-"""Turns a `command` that is one string into program and arguments, and finds the Python program in
-them.
+"""Turns a job's `command` into the command of one rank.
 
 PURE. A string is split as a shell would split it, so that `python train.py` keeps its warm start.
 Only one that needs a shell gets one.
+
+`torchrun`, `accelerate launch` and `deepspeed` are translated. Their options for rendezvous,
+restarts and logs have no effect, because KeepStep does those itself.
 """
 
 from __future__ import annotations
@@ -11,7 +13,9 @@ import posixpath
 import re
 import shlex
 from collections.abc import Sequence
+from dataclasses import dataclass
 
+from keepstep.frameworks.registry import base_framework
 from keepstep.launcher.command.program import PythonProgram, parse_python
 from keepstep.system.compat import POSSESSIVE
 
@@ -92,3 +96,212 @@ def find_python_program(command: Sequence[str]) -> PythonProgram | None:
     if not is_python(command[0]):
         return None
     return parse_python(["python", *command[1:]])
+
+
+ACCELERATE = "accelerate launch"
+DEFAULT_CONFIG = ACCELERATE + (
+    " would read {}, which is not part of the job; "
+    "copy it into working_dir, and pass it with --config_file"
+)
+ALL_GPUS = ("gpu", "auto", "xpu", "-1")
+_MAX_DIGITS = 9  # later digits of a number are ignored, because ``int`` refuses very long text
+
+
+class BadCommand(ValueError):
+    """KeepStep cannot do what the command asks for."""
+
+
+@dataclass(frozen=True)
+class LaunchToolOptions:
+    """The names of a tool's options, with spaces between them and `_` for `-`."""
+
+    nodes: str
+    per_node: str
+    switches: str  # they take no value
+    ignored: str | None  # None: the tool's own parser reads all other options
+
+
+TOOLS = {
+    "torchrun": LaunchToolOptions(
+        "nnodes",
+        "nproc_per_node nproc",
+        "m module no_python standalone run_path",
+        """rdzv_backend rdzv_endpoint rdzv_id rdzv_conf node_rank master_addr master_port local_addr
+        max_restarts monitor_interval start_method shutdown_timeout role log_dir r redirects t tee
+        local_ranks_filter logs_specs event_log_handler""",
+    ),
+    "deepspeed": LaunchToolOptions(
+        "num_nodes",
+        "num_gpus num_accelerators",
+        "module no_python no_local_rank no_ssh no_ssh_check force_multi q quiet",
+        "master_addr master_port node_rank launcher ssh_port log_level enable_each_rank_log",
+    ),
+    ACCELERATE: LaunchToolOptions(
+        "num_machines",
+        "",
+        """m module no_python q quiet debug cpu multi_gpu same_network enable_cpu_affinity
+        use_deepspeed use_fsdp use_megatron_lm use_parallelism_config dynamo_use_fullgraph
+        dynamo_use_dynamic dynamo_use_regional_compilation fp8_use_autocast_during_eval
+        downcast_bf16 tpu tpu_cluster no_tpu_cluster tpu_use_sudo ipex use_xpu use_tp""",
+        None,
+    ),
+}
+_PROGRAMS = {"torchrun": "torchrun", "deepspeed": "deepspeed", "accelerate-launch": ACCELERATE}
+_PACKAGES = ("torch.distributed.", "accelerate.commands.", "deepspeed.launcher.")
+_MODULES = {"torch.distributed.run": "torchrun", "accelerate.commands.launch": ACCELERATE}
+
+
+@dataclass(frozen=True)
+class LaunchCommand:
+    """A parsed command of a launch tool such as torchrun.
+
+    ``words``: all that follows the tool's name. ``script``: with its arguments.
+    """
+
+    tool: str
+    words: list[str]
+    options: dict[str, str]
+    script: list[str]
+
+    def command(self, local_rank: int | str = 0) -> list[str]:
+        """Return the command that the tool would run for one rank."""
+        if "no_python" in self.options:
+            interpreter = []
+        elif self.options.keys() & {"m", "module"}:
+            interpreter = ["python", "-m"]
+        else:
+            interpreter = ["python"]
+        script, *arguments = self.script
+        if self.tool == "deepspeed" and "no_local_rank" not in self.options:
+            arguments.insert(0, f"--local_rank={local_rank}")
+        return [*interpreter, script, *arguments]
+
+    def reads_default_config(self) -> bool:
+        """Return whether the tool would read the file that `accelerate config` leaves behind."""
+        return self.tool == ACCELERATE and not self.options.keys() & {"config_file", "cpu"}
+
+    def per_node(self, nodes: int, gpus: int) -> int | None:
+        """Return the ranks per node that the options ask for; None if they leave it open.
+
+        ``gpus`` is the number per node. Numbers are cut to _MAX_DIGITS, because ``int`` refuses
+        very long text. Raises BadCommand.
+        """
+        # accelerate counts the ranks of all nodes. The other tools count those of one node.
+        total = self.options.get("num_processes")
+        if total:
+            if not total.isdecimal() or int(total[:_MAX_DIGITS]) % nodes:
+                raise BadCommand(
+                    f"num_processes of {self.tool} is {total}, but must be a multiple of "
+                    f"resources.nodes = {nodes}"
+                )
+            return int(total[:_MAX_DIGITS]) // nodes
+        value = "gpu" if self.tool == "deepspeed" else None  # the tool's default
+        for name in TOOLS[self.tool].per_node.split():
+            if name in self.options:
+                value = self.options[name]
+                break
+        if value is None:
+            return None
+        # The tool would start one rank per GPU. Without GPUs, that leaves the number open.
+        if value in ALL_GPUS:
+            return gpus or None
+        if not value.isdecimal():
+            raise BadCommand(
+                f"{self.tool} asks for {value!r} ranks per node; "
+                "use a number, or leave the option out"
+            )
+        return int(value[:_MAX_DIGITS])
+
+    def check(self, nodes: int, per_node: int | None, gpus: int) -> None:
+        """Raise BadCommand if the options contradict the job's resources.
+
+        ``per_node``: None if the job leaves that open.
+        """
+        option = TOOLS[self.tool].nodes
+        # The option's value is a number, "MIN:MAX", or "-1" for any number. A limit that is not a
+        # number counts as 0. Long ones are cut, because ``int`` refuses very long text.
+        requested_nodes = self.options.get(option, "-1")
+        limits = [
+            int(limit[:_MAX_DIGITS]) if limit.isdecimal() else 0
+            for limit in requested_nodes.split(":")
+        ]
+        if requested_nodes != "-1" and not limits[0] <= nodes <= limits[-1]:
+            raise BadCommand(
+                f"{option} of {self.tool} is {requested_nodes}, but resources.nodes is {nodes}; "
+                "change one of them"
+            )
+        ranks = self.per_node(nodes, gpus)
+        if per_node is not None and ranks not in (None, per_node):
+            raise BadCommand(
+                f"{self.tool} would start {ranks} per node, but resources.processes_per_node is "
+                f"{per_node}; make them equal"
+            )
+
+
+def find_tool(command: Sequence[str]) -> tuple[str, list[str]] | None:
+    """Return the launch tool that the command starts, and the words after its name, or None."""
+    if list(command[:2]) == ACCELERATE.split():
+        return ACCELERATE, list(command[2:])
+    # A tool may also run as `python -m MODULE`. Recognize that only with a bare "python" or
+    # "python3", because a path would mean different things on the server and on a node.
+    program = parse_python(list(command), python="python")
+    if program is not None and program.kind == "module" and program.argv[0] in _MODULES:
+        return _MODULES[program.argv[0]], program.argv[1:]
+    return (_PROGRAMS[command[0]], list(command[1:])) if command[0] in _PROGRAMS else None
+
+
+def is_launcher(program: PythonProgram) -> bool:
+    """Return whether a Python program belongs to a tool that starts ranks.
+
+    This includes the forms that ``find_tool`` does not recognize.
+    """
+    name = program.argv[0]
+    if program.kind == "module":
+        return name.startswith(_PACKAGES)
+    return name.rpartition("/")[2] in (*_PROGRAMS, "accelerate")
+
+
+def parse_launch(framework: str, command: Sequence[str]) -> LaunchCommand | None:
+    """Parse a launch tool's command. Return None if the command runs as it is.
+
+    Raises BadCommand.
+    """
+    if base_framework(framework) != "pytorch":
+        return None
+    found = find_tool(command)
+    if found is None:
+        return None
+    name, words = found
+    tool = TOOLS[name]
+    remaining_words = list(words)
+    options = {}
+    known_options = f"{tool.nodes} {tool.per_node} {tool.switches} {tool.ignored or ''}".split()
+    # Only accelerate has no list of ignored options, because its own parser checks them later.
+    accepts_any_option = tool.ignored is None
+    while remaining_words and remaining_words[0].startswith("-"):
+        word = remaining_words.pop(0)
+        if word == "--":
+            break
+        written, equals, value = word.partition("=")
+        option = written.lstrip("-").replace("-", "_")
+        if not accepts_any_option and option not in known_options:
+            raise BadCommand(
+                f"KeepStep starts the ranks in place of {name}, and has no {written}; "
+                "remove it, or write its full name"
+            )
+        value_is_next_word = not equals and option not in tool.switches.split()
+        if value_is_next_word and remaining_words:
+            value = remaining_words.pop(0)
+        options[option] = value
+    if not remaining_words:
+        raise BadCommand(f"{name} names no script after its options; add one")
+    return LaunchCommand(name, words, options, remaining_words)
+
+
+def rank_command(framework: str, command: Sequence[str], local_rank: int = 0) -> list[str]:
+    """Return what a rank runs. A bad command stays as it is: the launcher reports it."""
+    try:
+        launch = parse_launch(framework, command)
+    except BadCommand:
+        launch = None
+    return launch.command(local_rank) if launch else list(command)

@@ -274,7 +274,7 @@ def _report(error: BaseException, facts: str, environment: dict[str, str]) -> No
             shadowing_modules[name] = sys.modules.pop(name)
     sys.path.sort(key=lambda entry: not entry.startswith(stdlib_folder))  # standard library first
     try:
-        from keepstep.run.reporting.errors import report_error
+        from keepstep.run.errors import report_error
 
         report_error(error, facts, environment)
     except Exception as problem:

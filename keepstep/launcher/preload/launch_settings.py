@@ -14,16 +14,15 @@ from dataclasses import replace
 from importlib import import_module
 from typing import Any
 
-from keepstep.launcher.command.translation import (
+from keepstep.launcher.command.command_line import (
     ACCELERATE,
     DEFAULT_CONFIG,
     BadCommand,
     LaunchCommand,
     parse_launch,
 )
-from keepstep.launcher.preload.side_effects import call_in_fork
-from keepstep.launcher.preload.started_device import find_started_device
-from keepstep.patches.launch_tools import ACCELERATE_SETTINGS
+from keepstep.launcher.preload.side_effects import call_in_fork, find_started_device
+from keepstep.patches.launching import ACCELERATE_SETTINGS
 from keepstep.protocol.messages import LauncherConfig
 from keepstep.system.accelerators.vendors import NO_GPUS
 

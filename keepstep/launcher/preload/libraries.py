@@ -23,8 +23,11 @@ from keepstep.frameworks.registry import BASES
 from keepstep.launcher.command.import_scan import ImportScan
 from keepstep.launcher.command.program import PythonProgram
 from keepstep.launcher.preload.cold_start import find_shadowed_module, program_folders
-from keepstep.launcher.preload.side_effects import call_in_fork, record_environment_reads
-from keepstep.launcher.preload.started_device import find_started_device
+from keepstep.launcher.preload.side_effects import (
+    call_in_fork,
+    find_started_device,
+    record_environment_reads,
+)
 
 # The libraries that we may preload, by their framework's module.
 PRELOADABLE_BY_FRAMEWORK = {

@@ -1,7 +1,12 @@
-"""Builds the key of a stage from this process: its command, its stack and the script's loops."""
+"""Recognizes a stage after a restart.
+
+Its key comes from this process: its command, its stack and the script's loops. Records are small
+files in which a job's trainings leave facts for its later starts, and for a retry.
+"""
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
 import re
@@ -21,9 +26,14 @@ from typing import Any
 from keepstep.common.arguments import read_arguments
 from keepstep.common.script_loops import read_surroundings
 from keepstep.common.user_code import find_calls
-from keepstep.protocol.rank_config import LAUNCH_VARIABLE, TORCHRUN_VARIABLE
+from keepstep.protocol.rank_config import (
+    LAUNCH_VARIABLE,
+    RECORDS_VARIABLE,
+    TORCHRUN_VARIABLE,
+    RankConfig,
+)
 from keepstep.state.arrays import isinstance_by_name
-from keepstep.state.stage_keys import StageKey
+from keepstep.state.saved_stages import StageKey
 
 NAME_VARIABLE = "KEEPSTEP_STAGE"
 # Variables that shells or launch tools set on their own.
@@ -171,3 +181,30 @@ def _read_environ(pid: int | str) -> set[str]:
 
 def hash_value(value: object) -> str:
     return blake2b(ascii(value).encode(), digest_size=8).hexdigest()
+
+
+CONCURRENT = "concurrent"  # a rank has run several trainings at the same time
+
+
+def find_record(config: RankConfig, name: str, job: str | None = None) -> Path:
+    """Return the path of a record of this job, or of the ``job`` from which it has started."""
+    own_job = os.environ.get("KEEPSTEP_JOB_ID", "")
+    root = os.environ.get(RECORDS_VARIABLE) or os.environ.get("KEEPSTEP_CHECKPOINT_DIR")
+    folder = f"{root or config.shm}/.stages-{own_job}"
+    return Path(folder.replace(own_job, job) if job and own_job else folder, name)
+
+
+def has_record(config: RankConfig, name: str, job: str | None = None) -> bool:
+    return os.path.exists(find_record(config, name, job))
+
+
+def leave_record(config: RankConfig, name: str) -> None:
+    path = find_record(config, name)
+    with contextlib.suppress(OSError):  # full storage must not end a training
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.touch()
+
+
+def name_finished_record(key: StageKey) -> str:
+    """Name the record that a stage has finished. Its last snapshot was taken too early to say."""
+    return f"finished-{hash_value(key)}"

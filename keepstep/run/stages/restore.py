@@ -11,11 +11,11 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
 
-from keepstep.common.progress import PROGRESS
+from keepstep.common.stopwatch import PROGRESS
 from keepstep.protocol.node_files import NodeFiles
 from keepstep.protocol.rank_config import RankConfig, RestoreConfig
-from keepstep.snapshot.reading.reader import RestoredState, open_copies, open_snapshot
-from keepstep.snapshot.reading.resize_summary import OldRankSample
+from keepstep.snapshot.reader import RestoredState, open_copies, open_snapshot
+from keepstep.snapshot.resize_summary import OldRankSample
 from keepstep.state.elastic import adapt_local_state
 from keepstep.state.saved_stages import SavedStage, unpack_stages
 from keepstep.state.tree import StateError, StateUnavailable

@@ -16,25 +16,34 @@ from keepstep.protocol.node_files import NodeFiles
 from keepstep.protocol.rank_config import RankConfig, RestoreConfig
 from keepstep.protocol.reasons import EventReason
 from keepstep.protocol.report import Source
-from keepstep.run.stages.caller import NAME_VARIABLE, StageCaller
+from keepstep.run.stages.caller import (
+    CONCURRENT,
+    NAME_VARIABLE,
+    StageCaller,
+    has_record,
+    leave_record,
+    name_finished_record,
+)
 from keepstep.run.stages.handover import (
     StageHandover,
     StageOutcome,
     hold_checkpoint,
     read_handover,
 )
-from keepstep.run.stages.records import CONCURRENT, has_record, leave_record, name_finished_record
 from keepstep.run.stages.restore import read_state, unpack_rank_stages
-from keepstep.snapshot.reading.reader import RestoredState
+from keepstep.snapshot.reader import RestoredState
 from keepstep.state.parts import is_generator
 from keepstep.state.rank_local import RankLocalState
-from keepstep.state.saved_stages import SOURCE_FOLDERS, SavedStage, pack_stages, unpack_stages
-from keepstep.state.stage_keys import (
+from keepstep.state.saved_stages import (
+    SOURCE_FOLDERS,
+    SavedStage,
     StageKey,
     StageSummary,
     find_saved_stage,
     is_retry_of_script,
     name_differences,
+    pack_stages,
+    unpack_stages,
 )
 from keepstep.state.tree import StateError, StateUnavailable
 

@@ -15,8 +15,7 @@ from typing import Any, BinaryIO, NamedTuple
 
 import numpy as np
 
-from keepstep.snapshot.checkpoints.contents import CheckpointContents, FileExtent
-from keepstep.snapshot.formats.checkpoint_format import (
+from keepstep.snapshot.checkpoint_format import (
     FROZEN,
     LARGEST_MANIFEST,
     MANIFEST,
@@ -25,8 +24,8 @@ from keepstep.snapshot.formats.checkpoint_format import (
     missing_frozen_error,
     parse_manifest,
 )
-from keepstep.snapshot.formats.slots import SectionKind
-from keepstep.snapshot.formats.tar import read_tar_members
+from keepstep.snapshot.checkpoints.contents import CheckpointContents, FileExtent, read_tar_members
+from keepstep.snapshot.slots import SectionKind
 from keepstep.state.shards import ShardBox, plan_copies, whole_box
 from keepstep.state.tree import LeafSpec, StateError, unflatten_tree
 from keepstep.system.xxh3 import Xxh3

@@ -1,1 +1,1 @@
-"""Writes a rank's snapshots into its slots, within the node's memory. Start at ``writer``."""
+"""Copies a rank's state into its slots, within the node's memory. Start at ``writer``."""

@@ -14,7 +14,7 @@ from pathlib import Path
 
 from keepstep.protocol.node_files import SLOTS, NodeFiles
 from keepstep.state.tree import StateError
-from keepstep.system.free_memory import MARGIN, free_bytes
+from keepstep.system.resource_limits import MARGIN, free_bytes
 
 # With rare snapshots, a third slot or a second copy of parity is not worth more bytes than this.
 SPARE_COPY_BYTES = 32 * 10**6

@@ -1,7 +1,7 @@
 """One slot as its rank sees it: memory that it reserves, maps and fills.
 
-A slot has a header and two parts: the *shared* state, which is equal on all ranks, and the rank's
-*own*. Each part has its arrays and a description. A slot without a file has the header NOTHING.
+A draft is a snapshot that has its layout and its slot, but is not copied yet. A slot without a
+file has the header NOTHING.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from keepstep.protocol.node_files import open_owned_file
-from keepstep.snapshot.formats.slots import (
+from keepstep.snapshot.slots import (
     AT_PINNED,
     AT_STATE,
     COMPLETE,
@@ -25,14 +25,15 @@ from keepstep.snapshot.formats.slots import (
     SlotHeader,
     read_header,
 )
-from keepstep.snapshot.transfer.device_to_host import PageLock
-from keepstep.snapshot.transfer.host_copy import ArrayCopier
+from keepstep.snapshot.writing.device_to_host import PageLock, devices_of
+from keepstep.snapshot.writing.host_copy import ArrayCopier
 from keepstep.snapshot.writing.plan import SlotPlan
 from keepstep.system.shared_memory import map_populated
 from keepstep.system.xxh3 import Xxh3
 
 if TYPE_CHECKING:
     import torch
+
 
 SPARE = 64 * 1024  # bytes; space for a growing description
 _WORD = struct.Struct("<I")
@@ -192,3 +193,51 @@ def padded_size(size: int) -> int:
 def _put_header(memory: mmap.mmap, header: SlotHeader) -> None:
     packed = header.pack()
     memory[: len(packed)] = packed
+
+
+class SnapshotDraft:
+    """A snapshot on its way into a slot.
+
+    ``arrays`` are live, those of the shared part first.
+    Nothing happens to the slot until ``open``, which any thread may call.
+    """
+
+    def __init__(
+        self,
+        slot: SlotFile,
+        header: SlotHeader,
+        plan: SlotPlan,
+        arrays: list[Any],
+        texts: tuple[bytes, bytes],
+    ) -> None:
+        self.slot = slot
+        self.header = header
+        self.arrays = arrays
+        self._plan = plan
+        # A slot has two parts: the state that ranks share, and this rank's own. These are the
+        # serialized descriptions of both.
+        self._texts = texts
+        self.specs = plan.shared.specs + plan.own.specs
+        self.devices = devices_of(arrays)
+
+    def open(self) -> None:
+        """Reserve the slot and mark it as WRITING. Raises OSError if shared memory is full."""
+        self.slot.reserve(self.header.end, self._plan, self.devices)
+        self.slot.begin(self.header)
+
+    def pair_with_copiers(self, arrays: Sequence[Any]) -> list[tuple[Sequence[Any], ArrayCopier]]:
+        """Split ``arrays`` into the shared and the own part, and return each with its copier."""
+        shared_count = len(self._plan.shared.specs)
+        shared_copier, own_copier = self.slot.copiers
+        return [(arrays[:shared_count], shared_copier), (arrays[shared_count:], own_copier)]
+
+    def fill(self, arrays: Sequence[Any]) -> None:
+        self.slot.fill([part for part, _ in self.pair_with_copiers(arrays)], self._texts)
+
+    def targets(self) -> list[Any]:
+        """Return the place of each array in the slot; None for an empty one."""
+        return [
+            copier.targets.get(i)
+            for specs, copier in self.pair_with_copiers(self.specs)
+            for i in range(len(specs))
+        ]

@@ -14,8 +14,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 
-from keepstep.protocol.round_files import RoundVerdict
-from keepstep.snapshot.formats.slots import NOTHING, SlotHeader
+from keepstep.protocol.node_files import RoundVerdict
+from keepstep.snapshot.slots import NOTHING, SlotHeader
 
 
 def pending_step(headers: Sequence[SlotHeader], verdict: RoundVerdict) -> int | None:

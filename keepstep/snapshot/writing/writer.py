@@ -19,11 +19,10 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from keepstep.protocol.node_files import ALL_SLOTS, DISK_SLOT, SLOTS
+from keepstep.protocol.node_files import ALL_SLOTS, DISK_SLOT, SLOTS, RoundFiles, RoundVerdict
 from keepstep.protocol.rank_config import RankPosition
-from keepstep.protocol.round_files import RoundFiles, RoundVerdict
-from keepstep.snapshot.formats.blocks import checksums_size
-from keepstep.snapshot.formats.slots import (
+from keepstep.snapshot.layout import checksums_size
+from keepstep.snapshot.slots import (
     COMPLETE,
     HEADER,
     SlotHeader,
@@ -32,13 +31,12 @@ from keepstep.snapshot.formats.slots import (
     read_frozen_paths,
     slot_path,
 )
-from keepstep.snapshot.transfer.device_to_host import copy_to_host
-from keepstep.snapshot.transfer.frozen_arrays import FrozenArrayDetector
 from keepstep.snapshot.writing import slot_rule
 from keepstep.snapshot.writing.admission import SPARE_COPY_BYTES, count_fitting_slots, fits_on_disk
-from keepstep.snapshot.writing.draft import SnapshotDraft
+from keepstep.snapshot.writing.device_to_host import copy_to_host
+from keepstep.snapshot.writing.frozen_arrays import FrozenArrayDetector
 from keepstep.snapshot.writing.plan import SlotPlan, plan_section
-from keepstep.snapshot.writing.slot_file import SPARE, SlotFile, padded_size
+from keepstep.snapshot.writing.slot_file import SPARE, SlotFile, SnapshotDraft, padded_size
 
 ROUND_WAIT_S = 10.0  # for a slot, if a snapshot must be taken
 ROUND_POLL_S = 0.002

@@ -6,9 +6,9 @@ The uploads of release 0.3 keep the owners that they had.
 
 from __future__ import annotations
 
-from orchestrator.accounts.model.permissions import Permission
+from orchestrator.accounts.model import Permission
 from orchestrator.accounts.principal import ScopedService
-from orchestrator.accounts.store.projects import SqlProjects
+from orchestrator.accounts.store import SqlProjects
 from orchestrator.jobs.spec.job_spec import JobSpec
 
 

@@ -1,4 +1,4 @@
-"""Chooses the Unix user of each project's jobs.
+"""Chooses the Unix user of each project's jobs. The server opens a job's files with its rights.
 
 A project gets a uid once someone other than an admin may run code in it. Once the cluster has a
 user who is no admin, every other project gets one with its next job. A project keeps its uid, and
@@ -7,14 +7,17 @@ all its jobs use it, also an admin's.
 
 from __future__ import annotations
 
+import functools
 import os
+import pwd
+import time
 from contextlib import suppress
 from dataclasses import replace
 
-from orchestrator.accounts.model.permissions import FIRST_ADMIN, UserRecord, UserRole
-from orchestrator.accounts.model.projects import Project
+from orchestrator.accounts.model import FIRST_ADMIN, Project, UserRecord, UserRole
 from orchestrator.accounts.principal import SERVER
-from orchestrator.accounts.rules.isolation import forbids_root, shared_projects
+from orchestrator.accounts.rules import forbids_root, shared_projects
+from orchestrator.accounts.store import SqlProjects
 from orchestrator.errors import Unavailable
 from orchestrator.jobs.model.entities import Job
 from orchestrator.jobs.model.states import JobState
@@ -23,6 +26,54 @@ from orchestrator.jobs.store.sql_store import SqlStore
 from orchestrator.storage.access import allow_traversal, inspect_isolation, share_by_name
 from workers.contract.group_spec import GroupSpec, UnixUser
 from workers.storage.folders import local_path
+from workers.system.unix_users import FileUser
+
+CACHE_S = 5  # listing a job's files asks once for each folder
+
+
+def find_file_user(project: Project) -> FileUser | None:
+    """Return the ids of a project's Unix user; None if it has none.
+
+    That is the account that an admin has named in ``unix_user``, else the automatic ``uid`` that
+    KeepStep has assigned. Raises PermissionError if this machine lacks the named account.
+    """
+    if project.unix_user is None:
+        if project.uid is None or os.geteuid() != 0:  # only root switches to an automatic user
+            return None
+        return FileUser.from_uid(project.uid)
+    try:
+        return FileUser.from_uid(pwd.getpwnam(project.unix_user).pw_uid)
+    except KeyError:
+        raise PermissionError(
+            f"the server's machine has no user {project.unix_user}; "
+            "add it with the same id as on the nodes"
+        ) from None
+
+
+class JobUsers:
+    """Finds the Unix user with whose rights the server opens a job's files."""
+
+    def __init__(self, projects: SqlProjects) -> None:
+        self._projects = projects
+        self._cached = functools.lru_cache(maxsize=1024)(self._read)
+
+    def find(self, job_id: str) -> FileUser | None:
+        """Return the user of a job's project; None if it has none.
+
+        Raises OSError if that is unknown.
+        """
+        return self._cached(job_id, time.monotonic() // CACHE_S)
+
+    def _read(self, job_id: str, _period: float) -> FileUser | None:
+        """Look up a job's user. ``_period`` is only part of the cache key, so entries expire."""
+        try:
+            project = self._projects.of_job(job_id)
+        except Unavailable as error:
+            raise OSError(f"cannot find out who owns the files of job {job_id}: {error}") from error
+        if project is None:
+            raise FileNotFoundError(f"job {job_id} was deleted")
+        return find_file_user(project)
+
 
 NO_ROOT_JOBS = "No job runs as root while `keepstep user list` shows a user who is no admin"
 

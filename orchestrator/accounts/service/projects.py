@@ -9,17 +9,16 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from typing import Any
 
-from orchestrator.accounts.model.permissions import UserRecord
-from orchestrator.accounts.model.projects import DEFAULT_PROJECT, Project
+from orchestrator.accounts.model import DEFAULT_PROJECT, Project, UserRecord
 from orchestrator.accounts.principal import ScopedService
-from orchestrator.accounts.rules.isolation import isolation_gaps
+from orchestrator.accounts.rules import isolation_gaps
 from orchestrator.accounts.service.project_users import ProjectUsers
-from orchestrator.costs.model.cost_limits import CostLimit
+from orchestrator.costs.model import CostLimit
 from orchestrator.database.vault import FernetVault
 from orchestrator.errors import Locked, NotFoundError, RefusedError, Unavailable
 from orchestrator.jobs.model.states import JobState
 from orchestrator.jobs.rules.lifecycle.group_spec import StorageLayout
-from orchestrator.jobs.rules.submission.project_defaults import change_defaults, check_defaults
+from orchestrator.jobs.rules.submission import change_defaults, check_defaults
 from orchestrator.jobs.store.sql_store import SqlStore
 from orchestrator.storage.access import allow_traversal, inspect_isolation
 

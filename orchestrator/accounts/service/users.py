@@ -9,15 +9,15 @@ from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
 
-from orchestrator.accounts.model.permissions import (
+from orchestrator.accounts.model import (
+    DEFAULT_PROJECT,
     FIRST_ADMIN,
     TokenRecord,
     UserRecord,
     UserRole,
 )
-from orchestrator.accounts.model.projects import DEFAULT_PROJECT
 from orchestrator.accounts.principal import Principal, ScopedService
-from orchestrator.accounts.store.users import SqlAccounts
+from orchestrator.accounts.store import SqlAccounts
 from orchestrator.clock import WallClock
 from orchestrator.errors import ForbiddenError, NotFoundError, RefusedError, Unavailable
 from orchestrator.nodes.model.records import DAY, KEEPSTEP

@@ -29,30 +29,29 @@ from typing import TYPE_CHECKING, Any
 import ray
 from ray._private.state import actors
 
-from orchestrator.cluster.driver.cleanup import ClusterCleanup
-from orchestrator.cluster.driver.orphans import OrphanFinder
+from orchestrator.cluster.driver.cleanup import ClusterCleanup, OrphanFinder
 from orchestrator.cluster.session import call_with_timeout
 from orchestrator.cluster.tls import check_certificates_for_unix_user
 from orchestrator.errors import LeaseLost, Unavailable
 from orchestrator.jobs.model.entities import GroupPresence, GroupView
 from workers.agent.address import NodeGone
-from workers.contract.assignment import Assignment
-from workers.contract.execs import ExecOrder
-from workers.contract.group_spec import GroupSpec
+from workers.contract.group_spec import Assignment, GroupSpec
 from workers.contract.messages import NodePlace, StaleServer
 from workers.contract.names import JOB, agent_name, coordinator_name, group_key
+from workers.contract.orders import ExecOrder
 from workers.contract.secrets import Secrets
 from workers.coordinator.actor import Coordinator
 from workers.coordinator.agent_actors import (
+    PickledArgument,
     hold_node,
     list_held_nodes,
     make_agent,
     release_node,
+    split_arguments,
 )
-from workers.coordinator.arguments import PickledArgument, split_arguments
 from workers.coordinator.state_store import StateStore
-from workers.system.node_tasks import cleanup_site, list_cleanup_sites, make_remote, start_on_node
 from workers.system.processes import clean_up_groups
+from workers.system.ray_workers import cleanup_site, list_cleanup_sites, make_remote, start_on_node
 
 if TYPE_CHECKING:
     from ray.actor import ActorHandle

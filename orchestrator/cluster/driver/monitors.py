@@ -26,7 +26,7 @@ from typing import TYPE_CHECKING, Any
 
 from orchestrator.cluster.session import call_with_timeout
 from orchestrator.errors import Unavailable
-from orchestrator.nodes.model.names import HEAD, name_of_raylet
+from orchestrator.nodes.model.node import HEAD, name_of_raylet
 from workers.contract.health import (
     CheckLevel,
     CheckResult,
@@ -36,7 +36,7 @@ from workers.contract.health import (
     find_node_fault,
 )
 from workers.contract.names import monitor_name, monitor_namespace
-from workers.health import machine_reports, storage_proof
+from workers.health import monitor_state, storage_proof
 from workers.health.admission import min_clock_offset
 from workers.health.check_runner import checks_timeout_s, combine_rank_results, negotiate_rendezvous
 from workers.health.checks import pairing
@@ -45,7 +45,7 @@ from workers.health.monitor_state import load_monitor_state
 from workers.health.recording import Recording
 from workers.health.rules import HealthConfig
 from workers.health.tracking import HealthRules, make_warning
-from workers.system.node_tasks import start_on_node
+from workers.system.ray_workers import start_on_node
 
 if TYPE_CHECKING:
     from ray.actor import ActorHandle
@@ -114,7 +114,7 @@ def report_machine(workers: Sequence[MonitoredNode]) -> HealthReport | None:
     reports = {worker.node_id: worker.report for worker in workers if worker.report is not None}
     if len(workers) == 1 or not reports:
         return workers[0].report
-    merged = machine_reports.merge_reports(reports)
+    merged = monitor_state.merge_reports(reports)
     # Different boot ids mean that different machines use this name. But a dead worker from before a
     # reboot has another id too, so count only reports that were made after the newest worker came.
     # ``real`` is the monitor's state for the real devices, as opposed to simulated ones.
@@ -143,7 +143,7 @@ def pass_on_faults(gone: HealthReport, heir: HealthReport, rules: HealthRules) -
     Both workers are on one machine, and a latched fault must outlive the container that found it.
     The result is not ``settled``, because the caller starts a new monitor from it.
     """
-    memory = machine_reports.add_conditions(heir.memory, [gone.memory])
+    memory = monitor_state.add_conditions(heir.memory, [gone.memory])
     return replace(
         heir,
         conditions=list_all_conditions(load_monitor_state(memory), rules),
@@ -200,12 +200,12 @@ class RayMonitors:
             (cleared,) = _await_answers([actor.clear.remote(time.time())], RESPONSE_S)
             self._accept_answer(node, actor, cleared)
             reports[node.node_id] = cleared.report
-        return machine_reports.merge_reports(reports)
+        return monitor_state.merge_reports(reports)
 
     def check(self, name: str, level: CheckLevel) -> tuple[CheckResult, ...]:
         """Run the active checks on all workers of a machine, and merge their results."""
         try:
-            return machine_reports.merge_checks(
+            return monitor_state.merge_checks(
                 self._check_worker(node, actor, level) for node, actor in self._await_monitors(name)
             )
         except Unavailable as error:
@@ -425,7 +425,7 @@ class RayMonitors:
         if node.report is None and any(
             sibling.gpus != node.gpus for sibling in self._machines[node.name]
         ):
-            memory = machine_reports.forget_inventory(memory)
+            memory = monitor_state.forget_inventory(memory)
         node.actor = (
             _actor_class()
             .options(

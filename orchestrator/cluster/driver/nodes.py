@@ -11,8 +11,7 @@ from ray._private.state import available_resources_per_node
 
 from orchestrator.clock import WallClock
 from orchestrator.cluster.session import call_with_timeout
-from orchestrator.nodes.model.names import name_of_raylet
-from orchestrator.nodes.model.node import Node, NodeState
+from orchestrator.nodes.model.node import Node, NodeState, name_of_raylet
 from workers.system.shutdown_notices import connected_notices
 
 SHOW_LOST_S = 600.0

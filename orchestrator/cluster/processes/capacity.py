@@ -1,5 +1,5 @@
-"""Finds this machine's name, and the cores and memory that this process may use in its container,
-systemd unit or Slurm job.
+"""Finds this machine's name and load, and the cores and memory that this process may use in its
+container, systemd unit or Slurm job.
 """
 
 from __future__ import annotations
@@ -13,21 +13,21 @@ from pathlib import Path
 import psutil
 
 from keepstep.client.errors import SettingsError
-from keepstep.system import cgroups
-from orchestrator.nodes.model.names import NAME_RULE, is_valid_name, name_of_host
+from keepstep.system import resource_limits
+from orchestrator.nodes.model.node import NAME_RULE, is_valid_name, name_of_host
 
 MACHINE_ID = Path("/etc/machine-id")
 
 
 def usable_cpus() -> int:
     """Return the whole cores that affinity and cgroups allow, at least 1."""
-    limits = cgroups.cpu_limits(cgroups.find_cgroups(os.getpid(), "cpu"))
+    limits = resource_limits.cpu_limits(resource_limits.find_cgroups(os.getpid(), "cpu"))
     return max(1, int(min([len(os.sched_getaffinity(0)), *limits])))
 
 
 def usable_memory() -> int:
     """Return the bytes of memory that the machine and cgroups allow."""
-    limits = cgroups.memory_limits(cgroups.find_memory_cgroups(os.getpid()))
+    limits = resource_limits.memory_limits(resource_limits.find_memory_cgroups(os.getpid()))
     return min([int(psutil.virtual_memory().total), *limits])
 
 
@@ -62,3 +62,15 @@ def read_machine_id() -> str:
 def _hash_identity() -> str:
     identity = read_machine_id() or str(uuid.getnode())
     return hashlib.sha256(identity.encode()).hexdigest()[:8]
+
+
+BUSY = 2.0  # load average of the last minute, per core
+
+
+def describe_overload() -> str | None:
+    """Return a clause that says how busy this machine is; None: it is not."""
+    cores = len(os.sched_getaffinity(0))
+    load = os.getloadavg()[0]  # of the last minute
+    if load < BUSY * cores:
+        return None
+    return f"this machine is busy (load {load:.0f} on {cores} cores)"

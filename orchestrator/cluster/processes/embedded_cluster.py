@@ -16,33 +16,31 @@ It outlives the server, which finds it again through the state folder.
 
 from __future__ import annotations
 
+import json
 import logging
 import os
 import secrets
+import socket
+import subprocess
+import sys
 import tempfile
 import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from ipaddress import ip_address
 from pathlib import Path
 from typing import Any
 
 import psutil
 
 from keepstep.client.errors import SettingsError
-from orchestrator.cluster.machine_load import describe_overload
-from orchestrator.cluster.processes.cluster_network import choose_network, resolve_host
-from orchestrator.cluster.processes.cluster_processes import (
-    HEAD_PROCESSES,
-    find_head,
-    hold_guards,
-    is_running,
-    kill_all,
-    list_cluster_processes,
-    list_guard_holders,
-)
+from keepstep.common.untrusted_peers import TRUSTED_NETWORKS
+from orchestrator.cluster.processes.capacity import describe_overload
 from orchestrator.cluster.processes.cluster_record import (
+    HEAD_PROCESSES,
     LAST_CLUSTER,
+    LOG,
     RECORD,
     ClusterRecord,
     LabelsByNode,
@@ -50,26 +48,183 @@ from orchestrator.cluster.processes.cluster_record import (
     cluster_shm_folder,
     cluster_tmp_folder,
     default_size,
+    find_head,
     folder_variables,
+    hold_guards,
+    is_running,
+    kill_all,
+    list_cluster_processes,
+    list_guard_holders,
     load_cluster,
     load_last_cluster,
     own_version,
     save_cluster,
 )
-from orchestrator.cluster.processes.cluster_starter import (
-    ClusterStartError,
-    launch_cluster,
-)
+from orchestrator.cluster.processes.ray_node import NODE_SETTINGS
 from orchestrator.cluster.session import START_S
 from orchestrator.errors import Unavailable
-from orchestrator.saved_options import save_network
+from orchestrator.saved_options import ClusterNetwork, load_network, save_network
 from workers.contract.health import SITE_COMMANDS
+from workers.preparation import cache, container_engines
 from workers.system import ray_tls
-from workers.system.private_files import is_own_folder, make_private, remove_own
-from workers.system.processes import clean_up_group, remove_home
+from workers.system.inherited_variables import INHERIT_ENV
+from workers.system.network import STATE_INTERFACE
+from workers.system.private_files import is_own_folder, make_private, private_opener, remove_own
+from workers.system.processes import CLUSTER_MARK, JOINABLE_MARK, clean_up_group, remove_home
 from workers.system.unix_users import list_user_folders, remove_as_user, users_parent
 
 _log = logging.getLogger(__name__)
+
+# Ray's usual one first. A port that the kernel picks could go to any connection while the cluster
+# is down.
+PORTS = range(6379, 6479)
+USE_OWN_ADDRESS = (
+    "give `--host` the address at which the other machines reach this one (`hostname -I` lists "
+    "them)"
+)
+
+
+def resolve_host(host: str) -> str:
+    """Return the IP address that ``host`` means.
+
+    Raises SettingsError unless other machines can reach this one there.
+    """
+    try:
+        *_, socket_address = socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM)[0]
+        address = str(socket_address[0])
+        _listen_briefly(address, port=0)  # fails unless the address is this machine's
+    except (OSError, UnicodeError) as error:
+        raise SettingsError(
+            f"{host} is not an address of this machine; {USE_OWN_ADDRESS}", field="host"
+        ) from error
+    if ip_address(address).is_loopback or ip_address(address).is_unspecified:
+        raise SettingsError(
+            f"{host} means {address} here, which other machines cannot reach; {USE_OWN_ADDRESS}",
+            field="host",
+        )
+    return address
+
+
+def choose_network(state_dir: Path, host: str) -> ClusterNetwork:
+    """Return the token and port that joined machines know, or new ones at the first start.
+
+    ``host``: the address or name at which they reach this machine. Raises SettingsError if it is
+    not this machine's, or if the port is taken.
+    """
+    wildcard = "::" if ":" in resolve_host(host) else "0.0.0.0"  # Ray listens at all addresses
+    saved = load_network(state_dir)
+    if saved:
+        if not _is_free(wildcard, saved.port):
+            raise SettingsError(
+                f"another program has port {saved.port}, where joined machines look for the "
+                "cluster; stop it first",
+                field="ray",
+            )
+        return replace(saved, host=host)
+    for port in PORTS:
+        if _is_free(wildcard, port):
+            return ClusterNetwork(secrets.token_hex(32), port, host)
+    raise SettingsError(
+        f"other programs have all ports from {PORTS[0]} to {PORTS[-1]}; free one for the cluster",
+        field="ray",
+    )
+
+
+def _is_free(address: str, port: int) -> bool:
+    try:
+        _listen_briefly(address, port)
+    except OSError:
+        return False
+    return True
+
+
+def _listen_briefly(address: str, port: int) -> None:
+    socket.create_server(
+        (address, port), family=socket.AF_INET6 if ":" in address else socket.AF_INET
+    ).close()
+
+
+HEALTH_TIMEOUT = "RAY_health_check_timeout_ms"  # how soon a silent machine counts as lost
+STARTER = "orchestrator.cluster.processes.local_nodes"
+
+
+class ClusterStartError(Exception):
+    """Ray did not start. None of its processes are left."""
+
+
+def launch_cluster(state_dir: Path, cluster: ClusterRecord, limit_s: float) -> str:
+    """Start the head and the nodes of ``cluster``, whose record must be saved.
+
+    Return the head's address. Raises ClusterStartError, SettingsError.
+    """
+    log_path = state_dir / LOG
+    log_path.unlink(missing_ok=True)
+    # The answer goes to a file, because the supervisors would keep a pipe open.
+    with open(log_path, "a", opener=private_opener) as log, tempfile.TemporaryFile() as output:
+        try:
+            starter = subprocess.run(
+                [sys.executable, "-P", "-m", STARTER, str(state_dir.absolute())],
+                stdin=subprocess.DEVNULL,
+                stdout=output,
+                stderr=log,
+                cwd="/",  # no worker could start in a folder that a cleaner has removed
+                env=_build_environment(state_dir, cluster),
+                start_new_session=True,  # so that Ctrl-C in the server's terminal does not reach it
+                timeout=limit_s,
+                check=False,
+            )
+        except subprocess.TimeoutExpired:
+            raise ClusterStartError(
+                f"Ray did not start within {limit_s:.0f} s (see {log_path})"
+            ) from None
+        output.seek(0)
+        answer = json.loads(output.read() or "{}")
+    if "refusal" in answer:
+        raise SettingsError(answer["refusal"])
+    if "address" not in answer:
+        problem = answer.get("error", f"exit code {starter.returncode}")
+        raise ClusterStartError(f"Ray did not start: {problem} (see {log_path})")
+    return str(answer["address"])
+
+
+def _build_environment(state_dir: Path, cluster: ClusterRecord) -> dict[str, str]:
+    """Return the environment of the cluster's processes.
+
+    It is ours, without the server's secrets and the settings for other clusters.
+    """
+    inherited = {
+        name: value
+        for name, value in os.environ.items()
+        if not name.startswith(("RAY_", "KEEPSTEP_"))
+    }
+    added = {
+        # By this mark, we later find all processes of the cluster and end them.
+        CLUSTER_MARK: cluster.id,
+        cache.ROOT: os.environ.get(cache.ROOT) or str(state_dir.absolute() / "cache"),
+        # Else Ray overwrites the environment, and CLUSTER_MARK in it, with process titles.
+        "SPT_NOENV": "1",
+        **NODE_SETTINGS,
+    }
+    # ``inherited`` has no KEEPSTEP_ and RAY_ variables. Put back those that the nodes need.
+    for name in (
+        cache.LIMIT,
+        container_engines.ENGINE,
+        container_engines.OPTIONS,
+        TRUSTED_NETWORKS,
+        INHERIT_ENV,
+        STATE_INTERFACE,
+    ):
+        added[name] = os.environ.get(name, "")
+    # Other machines can join a cluster that has a host.
+    if cluster.host:
+        added[JOINABLE_MARK] = "1"
+    timeout = os.environ.get(HEALTH_TIMEOUT)
+    if timeout:
+        added[HEALTH_TIMEOUT] = timeout
+    added |= cluster.commands
+    return inherited | cluster.ray_variables | folder_variables(cluster) | added
+
+
 TRIES = 3  # on a busy machine; within START_S seconds
 CERTIFICATE = "cluster.pem"  # not in /tmp, which gets cleaned: Ray reads it for each new connection
 

@@ -22,7 +22,7 @@ from orchestrator.cluster.processes.cluster_record import LOG, ClusterRecord, lo
 from orchestrator.cluster.processes.node_supervisor import NodeSupervisor, fork_with_reports
 from orchestrator.cluster.processes.ray_node import MachineOptions, NodeOptions, RunningNode
 from orchestrator.errors import Unavailable
-from workers.contract.machines import LOOPBACK
+from workers.contract.names import LOOPBACK
 
 
 def main() -> None:

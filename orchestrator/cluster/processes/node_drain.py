@@ -1,7 +1,7 @@
 """What a node's main process does after SIGTERM: it announces its shutdown, and waits until no job
 needs the node.
 
-The coordinators do the rest: see ``workers.policy.recovery.node_shutdowns``. A job needs a node
+The coordinators do the rest: see ``workers.policy.recovery.planned_moves``. A job needs a node
 while it has a reservation there, and has not confirmed its end. All jobs need the head.
 
 A "group" is the Ray actors of one attempt of a job, and its key is ``<job>.<attempt>``. It has a
@@ -19,7 +19,7 @@ from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING
 
 from keepstep.client.errors import SettingsError
-from keepstep.common.formatting.units import format_names
+from keepstep.common.formatting import format_names
 from orchestrator.cluster.existing_cluster import ExistingCluster
 from workers.contract.names import JOB
 from workers.system.background import start_thread

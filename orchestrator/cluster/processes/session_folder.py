@@ -20,8 +20,7 @@ from pathlib import Path
 
 import psutil
 
-from workers.system.held_folders import HeldFolders
-from workers.system.private_files import make_private, ownership_problem
+from workers.system.private_files import HeldFolders, make_private, ownership_problem
 
 TRIM_INTERVAL_S = 60.0
 # Above the size at which Ray rotates; it does not rotate the output of workers.

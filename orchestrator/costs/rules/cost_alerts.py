@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from keepstep.common.formatting.units import format_duration, format_money
+from keepstep.common.formatting import format_duration, format_money
 from keepstep.protocol.reasons import EventReason, Reason
-from orchestrator.accounts.model.projects import Project
-from orchestrator.costs.model.cost_limits import CostLimit, CurrentSpending
+from orchestrator.accounts.model import Project
+from orchestrator.costs.model import CostLimit, CurrentSpending
 from orchestrator.jobs.model.entities import Job
 
 

@@ -13,8 +13,8 @@ from typing import Annotated, Self
 
 from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, model_validator
 
-from orchestrator.costs.model.periods import HOUR, HardwareShare
-from orchestrator.nodes.model.labels import GPU_TYPE, RAY_GPU_TYPE, get_label
+from orchestrator.costs.model import HOUR, HardwareShare
+from orchestrator.nodes.model.node import GPU_TYPE, RAY_GPU_TYPE, get_label
 
 
 def parse_full_hour(given: object) -> datetime:

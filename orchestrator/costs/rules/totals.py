@@ -1,13 +1,19 @@
-"""Sums booked time, derives cost and goodput, and names the largest waste. PURE."""
+"""Sums booked time, and derives cost, goodput, each incident's share and the largest waste. PURE.
+
+Advice is given only if the job's owner can act on it. A failed job gets none: its owner must fix
+the failure first.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable
-from dataclasses import dataclass, field
+import math
+from collections.abc import Callable, Collection, Iterable, Sequence
+from dataclasses import dataclass, field, replace
 from typing import Literal
 
-from keepstep.common.formatting.units import format_percent
-from orchestrator.costs.model.periods import (
+from keepstep.common.formatting import format_percent
+from keepstep.protocol.report import ENOUGH_STEPS
+from orchestrator.costs.model import (
     HOUR,
     BucketAmounts,
     HardwareShare,
@@ -16,7 +22,10 @@ from orchestrator.costs.model.periods import (
     subtract_buckets,
 )
 from orchestrator.costs.rules.prices import HourlyRate
-from orchestrator.jobs.rules.insights.bottleneck import USE_ALL_GPUS
+from orchestrator.jobs.model.entities import Attempt, Job
+from orchestrator.jobs.model.states import JobState
+from orchestrator.jobs.rules.insights.bottleneck import USE_ALL_GPUS, BottleneckVerdict
+from workers.contract.messages import Incident
 from workers.contract.timesheet import Bucket
 
 FAILURES = (Bucket.RECOVERY, Bucket.REPEATED_STEPS)
@@ -224,3 +233,52 @@ def _divide_time(entry: LedgerEntry, share: HardwareShare) -> BucketAmounts:
 
 def _sum_buckets(amounts: BucketAmounts, buckets: Iterable[Bucket]) -> float:
     return sum(amounts.get(bucket, 0.0) for bucket in buckets)
+
+
+def share_failures(
+    incidents: Sequence[Incident], attempts: Sequence[Attempt], lost_s: float
+) -> list[float]:
+    """Return each incident's share, from 0 to 1, by how long its outage has held nodes.
+
+    ``incidents`` and ``attempts``: all of the job, oldest first. ``lost_s``: its seconds lost to
+    failures. An outage lasts until the next new step or the next failure. The job's last one may
+    have neither, and then gets the rest of ``lost_s``.
+    """
+    next_failures = [incident.at for incident in incidents[1:]]
+    outages_s: list[float] = []
+    for incident, next_at in zip(incidents, [*next_failures, math.inf], strict=False):
+        end = min(incident.recovered_at or math.inf, next_at)
+        if end == math.inf:
+            outages_s.append(max(0.0, lost_s - sum(outages_s)))
+        else:
+            outages_s.append(sum(_overlap_s(attempt, incident.at, end) for attempt in attempts))
+    whole_s = sum(outages_s)
+    return [seconds / whole_s if whole_s else 1 / len(incidents) for seconds in outages_s]
+
+
+def _overlap_s(attempt: Attempt, start: float, end: float) -> float:
+    return max(0.0, min(end, attempt.ended_at or end) - max(start, attempt.created_at))
+
+
+def advise_on_speed(
+    verdict: BottleneckVerdict, job: Job, totals: LedgerTotals
+) -> BottleneckVerdict:
+    """Return the verdict, without advice if the job has failed or has not got past its start."""
+    has_worked = Bucket.PRODUCTIVE in totals.seconds or Bucket.UNMEASURED in totals.seconds
+    if has_worked and job.state is not JobState.FAILED:
+        return verdict
+    return replace(verdict, next_step="")
+
+
+def advise_on_waste(waste: WasteFinding, job: Job, totals: LedgerTotals) -> WasteFinding:
+    """Return the waste with the job's id filled into its advice.
+
+    Drop the advice if the job has failed, or has made too few steps to judge.
+    """
+    # A script that reports no steps never has enough, so its advice to report them stays.
+    is_young = (
+        not job.state.final and totals.steps < ENOUGH_STEPS and waste.kind != Bucket.UNMEASURED
+    )
+    if is_young or job.state is JobState.FAILED:
+        return replace(waste, next_step="")
+    return replace(waste, next_step=waste.next_step.replace("JOB", job.id))

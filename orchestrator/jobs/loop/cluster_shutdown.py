@@ -29,9 +29,9 @@ from orchestrator.jobs.rules.lifecycle.stopping import (
 )
 from orchestrator.jobs.rules.plan import plan_jobs
 from orchestrator.jobs.store.sql_store import SqlStore
-from workers.contract.assignment import Assignment
+from workers.contract.group_spec import Assignment
 from workers.contract.secrets import Secrets
-from workers.policy.checkpoints.final_checkpoint import SAVE_STALL_S
+from workers.policy.final_checkpoint import SAVE_STALL_S
 
 RESPONSE_S = 15.0  # for a group to report; its coordinator may be restarting
 POLL_INTERVAL_S = 0.25

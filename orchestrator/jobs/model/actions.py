@@ -1,17 +1,16 @@
-"""A plan: for each job one update that is saved atomically, followed by idempotent actions.
+"""A plan: for each job one update that is saved atomically, followed by idempotent actions. PURE.
 
-PURE values.
+An error in a rule for one job does not stop the others.
 """
 
 from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from orchestrator.costs.model.periods import LedgerPeriod
+from orchestrator.costs.model import LedgerPeriod
 from orchestrator.jobs.model.entities import Attempt, Job, JobEvent
 from orchestrator.jobs.model.states import JobState
-from workers.contract.assignment import Assignment
-from workers.contract.group_spec import GroupSpec
+from workers.contract.group_spec import Assignment, GroupSpec
 from workers.contract.messages import CheckpointCheck, CheckpointRecord, Incident
 
 
@@ -99,3 +98,28 @@ class ReconcilePlan:
     stray_removals: tuple[RemoveGroup, ...] = ()  # stray groups to remove
     # Job id -> log message about a decision or booking that failed.
     broken: dict[str, str] = field(default_factory=dict)
+
+
+NO_JOB = ""  # in place of a job's id, for a rule that decides about all jobs at once
+
+
+class guard_rule:
+    """If the block raises, skip its rest, and keep the job's first error in ``broken``.
+
+    It is a class because ``contextmanager`` costs too much for each job of a long queue.
+    """
+
+    def __init__(self, broken: dict[str, str], job_id: str, task: str) -> None:
+        self._broken = broken
+        self._job_id = job_id
+        self._task = task
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> bool:
+        if not isinstance(error, Exception):
+            return False
+        text = f"KeepStep cannot {self._task}: {type(error).__name__}: {error}"
+        self._broken.setdefault(self._job_id, text)
+        return True

@@ -1,6 +1,10 @@
 """Jobs, attempts and groups, as the control plane knows them.
 
 PURE values. The store maps jobs and attempts to rows.
+
+Invariant: silence does not prove that a group is dead. Proof is Ray's answer that the group does
+not exist, or that its cluster has ended, once it has lasted longer than ranks can survive on their
+own.
 """
 
 from __future__ import annotations
@@ -12,17 +16,13 @@ from typing import Annotated
 from pydantic import Field
 
 from keepstep.protocol.reasons import CONTROL, Reason
-from orchestrator.accounts.model.projects import DEFAULT_PROJECT
-from orchestrator.costs.model.cost_limits import CostLimit
-from orchestrator.costs.model.periods import AttemptMeter, WaitTimes
-from orchestrator.jobs.model.absence import GroupAbsence
+from orchestrator.accounts.model import DEFAULT_PROJECT
+from orchestrator.costs.model import AttemptMeter, CostLimit, WaitTimes
 from orchestrator.jobs.model.pace import JobPace
-from orchestrator.jobs.model.states import AttemptState, JobState
-from orchestrator.jobs.model.stops import Stop, StopCause
+from orchestrator.jobs.model.states import AttemptState, JobState, Stop, StopCause
 from orchestrator.jobs.spec.job_spec import JobSpec
 from orchestrator.nodes.model.node import Node
-from orchestrator.scheduling.model.claims import SchedulingStatus
-from orchestrator.scheduling.model.workloads import SchedulerConfig
+from orchestrator.scheduling.model import SchedulerConfig, SchedulingStatus
 from workers.contract.health import NodeFault
 from workers.contract.messages import (
     CheckpointRecord,
@@ -36,6 +36,50 @@ from workers.contract.messages import (
     SaveProgress,
 )
 from workers.contract.protection import ProtectionState
+from workers.policy.lost_nodes import RANKS_END_S
+
+
+class AbsenceKind(StrEnum):
+    """What Ray no longer has."""
+
+    GROUP = "group"  # all its nodes are present
+    NODE = "node"  # the node may only be disconnected, with its ranks still training
+    RAY = "ray"  # Ray was restarted or is gone; ranks may outlive the old Ray cluster
+    # Ray was restarted on the only machine; the ranks ended with the old one.
+    LOCAL_RAY = "local_ray"
+
+
+# Seconds after which no rank can still be alive.
+OVER_AFTER_S = {
+    AbsenceKind.GROUP: 3.0,
+    AbsenceKind.LOCAL_RAY: 3.0,
+    AbsenceKind.NODE: RANKS_END_S,
+    # A coordinator may keep leading until its raylet ends, 60 s after Ray's control service has
+    # gone.
+    AbsenceKind.RAY: 75.0,
+}
+
+
+@dataclass(frozen=True)
+class GroupAbsence:
+    """What is missing of a group, and for how long.
+
+    ``for_s``: how long this server has observed the absence without interruption.
+    """
+
+    missing: AbsenceKind
+    for_s: float = 0.0
+
+    @property
+    def over_in_s(self) -> float:
+        """Seconds until all ranks of the group have certainly ended; 0 if they have."""
+        return max(0.0, OVER_AFTER_S[self.missing] - self.for_s)
+
+    @property
+    def out_of_reach(self) -> bool:
+        """Whether ranks may still run on machines that KeepStep cannot reach."""
+        return self.missing in (AbsenceKind.NODE, AbsenceKind.RAY)
+
 
 IdleGpus = dict[str, list[int]]  # node id -> numbers of the GPUs that a job leaves idle there
 
@@ -330,3 +374,15 @@ class ClusterView:
     idle_gpus: dict[str, IdleGpus] = field(default_factory=dict)  # by job id
     scheduler_config: SchedulerConfig = field(default_factory=SchedulerConfig)
     awaited_jobs: dict[str, AwaitedJob] = field(default_factory=dict)  # that ``jobs`` await
+
+
+@dataclass(frozen=True)
+class JobMetrics:
+    """Figures over all jobs. Times are Unix seconds."""
+
+    jobs: dict[JobState, int]
+    unreachable: int
+    checkpoints: int
+    waiting_since: float | None  # of the job that has waited longest
+    # By training job: its newest intact checkpoint, or its attempt's start if that is later.
+    checkpointed_at: dict[str, float]

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from enum import StrEnum
 
-from orchestrator.jobs.spec.inputs import JobOutput
+from orchestrator.jobs.spec.environment import JobOutput
 from orchestrator.jobs.spec.job_spec import JobSpec
 from workers.contract.messages import Origin
 

@@ -4,7 +4,7 @@ Invariants: each job gets at most one ``JobUpdate``. An error in a rule costs on
 result, and the job can still be cancelled.
 
 A stray group still exists although its attempt has ended, and its job is called orphaned. A job is
-broken if a rule has raised an error for it.
+broken if a rule has raised an error for it. Its fallbacks use none of those rules.
 """
 
 from __future__ import annotations
@@ -12,20 +12,25 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import replace
 
+from keepstep.protocol.reasons import Reason
 from orchestrator.costs.rules.booking import book_time
-from orchestrator.jobs.model.actions import JobUpdate, ReconcilePlan, RemoveGroup
-from orchestrator.jobs.model.entities import ClusterView, Job
-from orchestrator.jobs.model.rule_errors import NO_JOB, guard_rule
-from orchestrator.jobs.model.states import AttemptState, JobState
-from orchestrator.jobs.model.stops import Stop, StopCause
-from orchestrator.jobs.rules.lifecycle import broken_jobs, chains, inactive_jobs, transitions
+from orchestrator.jobs.model.actions import (
+    NO_JOB,
+    JobUpdate,
+    ReconcilePlan,
+    RemoveGroup,
+    guard_rule,
+)
+from orchestrator.jobs.model.entities import Attempt, ClusterView, Job
+from orchestrator.jobs.model.states import AttemptState, JobState, Stop, StopCause
+from orchestrator.jobs.rules.lifecycle import inactive_jobs, transitions
+from orchestrator.jobs.rules.lifecycle.decision import JobDecision
 from orchestrator.jobs.rules.lifecycle.group_spec import StorageLayout
 from orchestrator.jobs.rules.lifecycle.inactive_jobs import is_waiting_for_nodes
 from orchestrator.jobs.rules.lifecycle.pauses import watch_pause
 from orchestrator.jobs.rules.lifecycle.preemptibility import has_overstayed
 from orchestrator.jobs.rules.lifecycle.stopping import find_cost_stop
-from orchestrator.scheduling.model.claims import EvictionKind
-from orchestrator.scheduling.model.outcomes import JobPlacement
+from orchestrator.scheduling.model import EvictionKind, JobPlacement
 from orchestrator.scheduling.rules.grants import grant_nodes, with_claim_event
 from orchestrator.scheduling.rules.queue import QueueDecision, decide_queue
 
@@ -114,7 +119,7 @@ def _decide_each(
             view = cluster.groups.get(key)
             if view is None or view.report is None:
                 with guard_rule(broken, job.id, "cancel this job"):
-                    updates[job.id] = broken_jobs.cancel_by_removal(job, cluster, now)
+                    updates[job.id] = cancel_by_removal(job, cluster, now)
     return updates, broken
 
 
@@ -170,7 +175,7 @@ def _decide_one_job(
     attempt = cluster.attempts.get(job.id)
     # The job still waits for the jobs in its ``after``.
     if job.awaits and job.state is JobState.PENDING and job.stop is None:
-        return chains.decide_chained_job(job, cluster.awaited_jobs, now)
+        return inactive_jobs.decide_chained_job(job, cluster.awaited_jobs, now)
     view = cluster.groups.get(group_key)
     is_removed = group_key in cluster.removed_groups
     removal_problem = cluster.removal_problems.get(group_key)
@@ -254,5 +259,42 @@ def _share_nodes(
                 update = inactive_jobs.keep_waiting(job, attempt, answer, now)
                 changed[job_id] = with_claim_event(update, job, queue_decision, now)
         if job_id not in changed:
-            changed[job_id] = broken_jobs.leave_queue(job, attempt, now)
+            changed[job_id] = leave_queue(job, attempt, now)
     return changed
+
+
+PAUSE_S = 60.0
+
+
+def leave_queue(job: Job, attempt: Attempt | None, now: float) -> JobUpdate:
+    """Pause a waiting job. Otherwise each plan would give it the nodes that others wait for."""
+    decision = JobDecision(job, attempt, now)
+    decision.set_job_state(
+        JobState.PENDING,
+        Reason.WAITING_FOR_NODES,
+        f"an error in KeepStep keeps it from starting; it tries again every {PAUSE_S:g} s. "
+        "Ask an operator to read the server's log",
+        scheduling=replace(job.scheduling, claim=None, retry_at=now + PAUSE_S),
+    )
+    return decision.build_update()
+
+
+def cancel_by_removal(job: Job, cluster: ClusterView, now: float) -> JobUpdate:
+    """Remove the job's group without a final checkpoint, and end the job once that is gone."""
+    attempt = cluster.attempts.get(job.id)
+    decision = JobDecision(job, attempt, now)
+    message = "cancelled without a final checkpoint, because of an error in KeepStep"
+    if attempt is not None and attempt.state is not AttemptState.ENDED:
+        key = (job.id, attempt.number)
+        absence = cluster.groups[key].absence
+        if absence and absence.out_of_reach and absence.over_in_s:  # its ranks may still run
+            return decision.build_update()
+        is_gone = key in cluster.removed_groups and absence is not None
+        if not is_gone or job.state is not JobState.CANCELLING:
+            decision.set_job_state(JobState.CANCELLING, Reason.STOPPING, message)
+            decision.set_attempt_state(AttemptState.REMOVING, ended_at=attempt.ended_at or now)
+            decision.add_action(RemoveGroup(*key))
+            return decision.build_update()
+        decision.set_attempt_state(AttemptState.ENDED)
+    decision.set_job_state(JobState.CANCELLED, Reason.CANCELLED, message, ended_at=now)
+    return decision.build_update()

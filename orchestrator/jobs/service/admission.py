@@ -8,15 +8,14 @@ import re
 from collections.abc import Iterator, Mapping, Sequence
 from urllib.parse import unquote
 
-from keepstep.common.formatting.units import format_quantity
-from orchestrator.accounts.model.permissions import ALL_PROJECTS, Permission
-from orchestrator.accounts.model.projects import ANY_TYPE, DEFAULT_PROJECT, Project
+from keepstep.common.formatting import format_quantity
+from orchestrator.accounts.model import ALL_PROJECTS, ANY_TYPE, DEFAULT_PROJECT, Permission, Project
 from orchestrator.accounts.principal import Principal
 from orchestrator.jobs.rules.lifecycle.group_spec import StorageLayout
 from orchestrator.jobs.spec.errors import FieldError, InvalidSpecError
 from orchestrator.jobs.spec.job_spec import JOB_ID, JobSpec
 from orchestrator.jobs.store.queries import JobQueries
-from orchestrator.nodes.model.labels import matches_gpu_type
+from orchestrator.nodes.model.node import matches_gpu_type
 from workers.storage.folders import local_path
 
 # Other protocols of fsspec can wrap a local path. Its drivers skip a second scheme, so that would

@@ -10,7 +10,7 @@ from orchestrator.accounts.principal import ScopedService
 from orchestrator.clock import WallClock
 from orchestrator.errors import NotFoundError, RefusedError
 from orchestrator.jobs.model.entities import Job, JobEvent, TrackedCheckpoint
-from orchestrator.jobs.service.checkpoint_inventory import InventoryUpdater
+from orchestrator.jobs.service.inventory import InventoryUpdater
 from orchestrator.jobs.service.references import DataReferences
 from orchestrator.jobs.service.service import JobService
 from orchestrator.jobs.service.start_from import (

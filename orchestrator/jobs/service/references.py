@@ -11,8 +11,8 @@ import os
 from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 
-from keepstep.snapshot.formats.checkpoint_format import FOLDER, parse_folder_name
-from orchestrator.accounts.model.permissions import Permission
+from keepstep.snapshot.checkpoint_format import FOLDER, parse_folder_name
+from orchestrator.accounts.model import Permission
 from orchestrator.accounts.principal import ScopedService
 from orchestrator.errors import RefusedError, Unavailable
 from orchestrator.jobs.model.entities import TrackedCheckpoint

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping
 
-from keepstep.common.validation.secret_masking import MIN_BYTES
-from orchestrator.accounts.model.projects import Project
+from keepstep.common.secrets import MIN_BYTES
+from orchestrator.accounts.model import Project
 from orchestrator.database.vault import FernetVault
 from orchestrator.errors import Locked, Unavailable
 from orchestrator.jobs.model.entities import Job

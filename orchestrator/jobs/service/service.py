@@ -16,13 +16,13 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import Any
 
-from keepstep.common.formatting.units import format_money
+from keepstep.common.formatting import format_money
 from keepstep.protocol.reasons import EventReason
-from orchestrator.accounts.model.permissions import Permission
+from orchestrator.accounts.model import Permission
 from orchestrator.accounts.principal import SERVER, ScopedService
 from orchestrator.clock import WallClock
-from orchestrator.costs.model.cost_limits import CostLimit
-from orchestrator.costs.service.costs import CostService
+from orchestrator.costs.model import CostLimit
+from orchestrator.costs.service import CostService
 from orchestrator.errors import (
     ForbiddenError,
     Locked,
@@ -32,7 +32,7 @@ from orchestrator.errors import (
 )
 from orchestrator.event_log import log_events
 from orchestrator.jobs.model.entities import Job, JobEvent
-from orchestrator.jobs.model.stops import (
+from orchestrator.jobs.model.states import (
     AWAITING_RESUME,
     COST_LIMITS,
     FORCED_CANCEL,

@@ -13,12 +13,12 @@ import posixpath
 from collections.abc import Sequence
 from dataclasses import replace
 
-from orchestrator.accounts.model.projects import Project
-from orchestrator.accounts.service.job_users import find_file_user
+from orchestrator.accounts.model import Project
+from orchestrator.accounts.service.project_users import find_file_user
 from orchestrator.errors import NotFoundError, RefusedError
 from orchestrator.jobs.model.entities import Job, TrackedCheckpoint
 from orchestrator.jobs.model.references import explain_missing_pin, explain_unknown_job
-from orchestrator.jobs.service.checkpoint_inventory import InventoryUpdater
+from orchestrator.jobs.service.inventory import InventoryUpdater
 from orchestrator.jobs.spec.errors import FieldError, InvalidSpecError
 from orchestrator.jobs.spec.job_spec import JobSpec
 from orchestrator.jobs.spec.sections import StartFrom

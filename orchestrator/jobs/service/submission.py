@@ -17,22 +17,21 @@ from secrets import token_bytes
 from typing import Any
 
 from keepstep.protocol.reasons import EventReason, Reason
-from orchestrator.accounts.model.projects import DEFAULT_PROJECT
+from orchestrator.accounts.model import DEFAULT_PROJECT
 from orchestrator.accounts.principal import ScopedService
-from orchestrator.accounts.rules.user_limits import UserLimits
+from orchestrator.accounts.rules import UserLimits
 from orchestrator.accounts.service.ownership import OwnershipService
 from orchestrator.clock import WallClock
-from orchestrator.costs.model.cost_limits import CostLimit
+from orchestrator.costs.model import CostLimit
 from orchestrator.errors import KeyReusedError, Locked, RefusedError, SourceDeletedError
 from orchestrator.event_log import log_events
 from orchestrator.jobs.model.entities import Job, JobEvent
 from orchestrator.jobs.model.states import JobState
 from orchestrator.jobs.rules.lifecycle.allowed_requests import JobVerb
-from orchestrator.jobs.rules.submission.spec_defaults import list_unset_fields, reopen_resources
-from orchestrator.jobs.service.known_nodes import KnownNodes
+from orchestrator.jobs.rules.submission import list_unset_fields, reopen_resources
 from orchestrator.jobs.service.secrets import JobSecrets, masking_warnings
 from orchestrator.jobs.service.service import JobService, require_verb_allowed
-from orchestrator.jobs.service.validation import SpecValidator
+from orchestrator.jobs.service.validation import KnownNodes, SpecValidator
 from orchestrator.jobs.spec.changes import with_changes
 from orchestrator.jobs.spec.job_spec import JobSpec, dump_spec, split_secret_values
 from orchestrator.jobs.store.sql_store import SqlStore

@@ -1,35 +1,243 @@
-"""Validates a new job's spec against its project, code, inputs and storage."""
+"""Validates a new job's spec against its project, code, inputs, storage and the nodes.
+
+It reads the saved nodes, so a submit never waits for Ray. Inputs are checked as far as the server
+can see them, and outputs of other jobs are tied to their ids.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from pathlib import Path
 
-from orchestrator.accounts.model.permissions import Permission
-from orchestrator.accounts.model.projects import DEFAULT_PROJECT, Project
+from orchestrator.accounts.model import DEFAULT_PROJECT, Permission, Project
 from orchestrator.accounts.principal import ScopedService
 from orchestrator.accounts.service.ownership import OwnershipService
 from orchestrator.clock import WallClock
-from orchestrator.costs.service.costs import CostService
-from orchestrator.errors import RefusedError
+from orchestrator.costs.service import CostService
+from orchestrator.errors import NotFoundError, RefusedError, Unavailable
 from orchestrator.jobs.model.entities import CodeCommit, Job
 from orchestrator.jobs.model.references import DataReference, explain_unknown_job, list_paths
 from orchestrator.jobs.rules.lifecycle.group_spec import StorageLayout, bundle_url
-from orchestrator.jobs.rules.submission.missing_script import explain_missing, find_script
-from orchestrator.jobs.rules.submission.project_defaults import list_project_secrets
-from orchestrator.jobs.rules.submission.spec_defaults import apply_defaults
+from orchestrator.jobs.rules.submission import (
+    apply_defaults,
+    explain_missing,
+    find_script,
+    list_project_secrets,
+)
 from orchestrator.jobs.service.admission import admit_job, name_project
-from orchestrator.jobs.service.checkpoint_inventory import InventoryUpdater
-from orchestrator.jobs.service.inputs import InputChecks
-from orchestrator.jobs.service.known_nodes import KnownNodes
+from orchestrator.jobs.service.inventory import InventoryUpdater
 from orchestrator.jobs.service.references import DataReferences
 from orchestrator.jobs.service.start_from import OriginResolver, find_origin_at_path
+from orchestrator.jobs.spec.environment import JobOutput
 from orchestrator.jobs.spec.errors import FieldError, InvalidSpecError
 from orchestrator.jobs.spec.job_spec import JobSpec
+from orchestrator.jobs.spec.sections import After, Resources
 from orchestrator.jobs.store.queries import JobQueries
 from orchestrator.jobs.store.sql_store import SqlStore
+from orchestrator.nodes.model.node import Node
+from orchestrator.scheduling.model import WaitExplanation, node_requirements
+from orchestrator.scheduling.rules.explanations import explain_unschedulable
+from orchestrator.scheduling.rules.pool import NodePool
+from orchestrator.scheduling.rules.requests import idle_pool
 from orchestrator.storage.bundles import BundleStore
 from orchestrator.storage.checkpoints import StoredCheckpoints
 from workers.contract.messages import Origin
+from workers.storage.folders import find_url_problem, local_path, open_folder
+from workers.system.background import BoundedExecutor
+
+CACHE_S = 5.0  # so that a burst of submits reads the nodes once
+
+
+class KnownNodes:
+    """Finds out from the saved nodes whether a job could ever run."""
+
+    def __init__(self, store: SqlStore, clock: WallClock) -> None:
+        self._store = store
+        self._clock = clock
+        # When the nodes were last read, and those nodes as if no job ran on them.
+        self._cached_pool: tuple[float, NodePool] = 0.0, NodePool(())
+
+    def all(self) -> list[Node]:
+        """Return the saved nodes, including those that have left."""
+        return [
+            worker for record in self._store.nodes.records().values() for worker in record.workers
+        ]
+
+    def labels(self, resources: Resources) -> set[tuple[tuple[str, str], ...]]:
+        """Return the distinct sets of labels of the nodes that could run a job if they were idle.
+
+        Each node is judged alone, as for a job with 1 node. A set is a sorted tuple of pairs.
+        """
+        pool = idle_pool(self.all())
+        return {
+            tuple(sorted(pool.node(node).labels.items()))
+            for node in pool.ids(pool.large_enough_nodes(node_requirements(resources)))
+        }
+
+    def explain_never_fits(self, resources: Resources) -> WaitExplanation | None:
+        """Return why the nodes could never run a job, even if they were idle.
+
+        Return None if they could, or if the server has not seen any yet. Raises Unavailable.
+        """
+        read_at, pool = self._cached_pool
+        now = self._clock.now()
+        # Trust the cache only if the job fits, because a suitable node may have just joined.
+        # The age is an absolute value, because a wall clock can jump backward.
+        if abs(now - read_at) < CACHE_S and explain_unschedulable(resources, pool) is None:
+            return None
+        nodes = self.all()
+        pool = idle_pool(nodes)
+        self._cached_pool = now, pool
+        return explain_unschedulable(resources, pool) if nodes else None
+
+
+STORAGE_TIMEOUT_S = 10.0
+
+
+class _UnusableInputError(Exception):
+    """An input cannot work. The message has the remedy."""
+
+
+class InputChecks:
+    """Checks and resolves the inputs of a new job.
+
+    ``one_machine``: the nodes see the same paths as the server.
+    """
+
+    def __init__(self, layout: StorageLayout, one_machine: bool) -> None:
+        self._layout = layout
+        self._one_machine = one_machine
+        self._calls = BoundedExecutor(16)
+
+    def resolve_inputs(
+        self,
+        spec: JobSpec,
+        queries: JobQueries,
+        ownership: OwnershipService,
+        project_secrets: tuple[str, ...],
+    ) -> JobSpec:
+        """Return the spec with the id and storage of each job whose output it names.
+
+        Raises InvalidSpecError, Unavailable.
+        """
+        inputs = dict(spec.inputs)
+        problems = []
+        for name, source in spec.inputs.items():
+            try:
+                if isinstance(source, JobOutput):
+                    inputs[name] = self._resolve_output(source, spec, queries)
+                else:
+                    self._check_upload(source, ownership)
+                    self._check_path_or_url(source, (*spec.env, *spec.secrets, *project_secrets))
+            except (_UnusableInputError, NotFoundError) as error:
+                problems.append(FieldError(f"inputs.{name}", str(error)))
+        if problems:
+            raise InvalidSpecError(*problems)
+        return spec.model_copy(update={"inputs": inputs})
+
+    def _resolve_output(self, wanted: JobOutput, spec: JobSpec, queries: JobQueries) -> JobOutput:
+        """Check that another job has stored an output, or will. Return it with that job's id."""
+        job = queries.job(wanted.job, spec.project)
+        if job is None:
+            raise _UnusableInputError(explain_unknown_job(wanted.job, spec.project))
+        if not job.state.final:  # another attempt could store its outputs again
+            return _require_awaited(wanted, job, spec)
+        folder = self._layout.folder_of(job)
+        try:
+            names = self._calls.wait(_list_outputs, folder, limit_s=STORAGE_TIMEOUT_S)
+        except Exception as error:  # storage drivers raise anything
+            raise Unavailable(f"storage: {error}") from error
+        if wanted.output not in names:
+            raise _UnusableInputError(
+                f"job {job.id} ({job.state}) has stored no output {wanted.output!r}; "
+                f"it has {', '.join(names) or 'none'}"
+            )
+        return JobOutput(job=job.id, output=wanted.output, storage=job.spec.checkpoint.storage)
+
+    def _check_upload(self, url: str, ownership: OwnershipService) -> None:
+        """Refuse an upload of release 0.3 that belongs to others."""
+        upload_id = self._layout.find_upload(url)
+        if upload_id and not ownership.may_use(upload_id):
+            raise _UnusableInputError(
+                f"{url} is not an upload of you or your projects; correct the path"
+            )
+
+    def _check_path_or_url(self, url: str, variable_names: tuple[str, ...]) -> None:
+        """Refuse an input that is a malformed URL, or that is certainly missing.
+
+        The nodes may have disks, routes and credentials that the server lacks.
+        """
+        path = local_path(url)
+        if path is None and (problem := find_url_problem(url)) is not None:
+            raise _UnusableInputError(problem)
+        if path is None and any(name.startswith("AWS_") for name in variable_names):
+            return  # the job brings its own settings for S3, so it may see other objects
+        try:
+            missing = self._calls.wait(
+                lambda: _lacks_object(url) if path is None else self._is_missing_on_nodes(path),
+                limit_s=STORAGE_TIMEOUT_S,
+            )
+        except Exception:  # the server cannot tell, so let the nodes try
+            return
+        if missing:
+            remedy = (
+                "correct the URL"
+                if path is None
+                else "correct the path, or copy the data to a shared disk or a bucket"
+            )
+            raise _UnusableInputError(f"{url} does not exist; {remedy}")
+
+    def _is_missing_on_nodes(self, path: Path) -> bool:
+        """Return whether a path is missing here, on a disk that the nodes see too."""
+        storage = local_path(self._layout.jobs)
+        # The nodes see the disk that holds the storage, unless that is the root disk, of which each
+        # machine has its own.
+        on_shared_disk = storage is not None and (
+            _find_device(path) == _find_device(storage) != _find_device(Path("/"))
+        )
+        return not path.exists() and (self._one_machine or on_shared_disk)
+
+
+def _require_awaited(wanted: JobOutput, job: Job, spec: JobSpec) -> JobOutput:
+    """Resolve the output of an unfinished ``job``. The new job must wait for its success."""
+    if After(job=job.id) not in spec.after:
+        remedy = (
+            f"add `after: [{{job: {job.id}, state: succeeded}}]`, "
+            f"or run `keepstep wait {job.id}` first"
+        )
+        raise _UnusableInputError(
+            f"job {job.id} is {job.state}, so its outputs are not final; {remedy}"
+        )
+    if wanted.output not in job.spec.outputs:
+        raise _UnusableInputError(
+            f"job {job.id} will store no output {wanted.output!r}; "
+            f"it has {', '.join(job.spec.outputs) or 'none'}"
+        )
+    return JobOutput(job=job.id, output=wanted.output, storage=job.spec.checkpoint.storage)
+
+
+def _list_outputs(job_folder: str) -> list[str]:
+    """Return the names of a job's stored outputs. Each has a manifest, ``outputs/<name>.json``."""
+    files = open_folder(job_folder).child("outputs").files()
+    return sorted(file.name.removesuffix(".json") for file in files if file.name.endswith(".json"))
+
+
+def _find_device(path: Path) -> int:
+    """Return the device number of the file system that holds a path, or would hold it."""
+    nearest_existing = next(place for place in (path, *path.parents) if place.exists())
+    return nearest_existing.stat().st_dev
+
+
+def _lacks_object(url: str) -> bool:
+    """Return whether nothing exists at a remote URL. Other errors of storage pass through."""
+    import fsspec
+
+    filesystem, path = fsspec.url_to_fs(url, use_listings_cache=False)
+    try:
+        filesystem.info(path.rstrip("/"))
+    except FileNotFoundError:
+        return True
+    return False
 
 
 class SpecValidator(ScopedService):

@@ -11,7 +11,7 @@ from typing import Any
 
 from pydantic import ValidationError
 
-from keepstep.common.validation.field_paths import ChangeError, change_fields
+from keepstep.common.field_paths import ChangeError, change_fields
 from orchestrator.jobs.spec.errors import (
     FieldError,
     InvalidSpecError,

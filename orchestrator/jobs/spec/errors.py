@@ -1,6 +1,6 @@
-"""Turns validation errors into one message for each bad field, with the limit and the remedy.
+"""Turns validation errors into one message for each bad field, with the limit and the remedy. PURE.
 
-PURE.
+For a field that the job spec had in 0.3, the message says what to do instead.
 """
 
 from __future__ import annotations
@@ -15,9 +15,24 @@ from pydantic import BaseModel, ValidationError
 from pydantic.fields import FieldInfo
 
 from orchestrator.jobs.spec.job_spec import JobSpec
-from orchestrator.jobs.spec.removed import REMEDY_BY_REMOVED_FIELD
 from orchestrator.jobs.spec.sections import After, public_fields
 from orchestrator.jobs.spec.value_types import is_env_name
+
+# By dotted name. A migration removes the same fields from stored specs.
+REMEDY_BY_REMOVED_FIELD: dict[str, str] = {
+    "sweep": (
+        "use `keepstep submit` or `Client.submit_sweep`, which turn a sweep into ordinary jobs. "
+        "Or submit each job yourself, with `labels` and `max_parallel`"
+    ),
+    "study": "run `keepstep study KIND FILE`, which submits ordinary jobs",
+    "trial.fingerprints": "`keepstep study resume` now reads the `verification` of an incident",
+    "left_out": "remove it, or upgrade the client that has filled it in",
+    "restart.keep_gb": (
+        "KeepStep no longer copies a script's files. Save under new names, "
+        "or forbid restarts with restart.enabled: false"
+    ),
+}
+
 
 MAX_PROBLEMS = 100  # problems to report
 MAX_COMPARED = 100  # characters of an unknown field's name; comparing needs 40 bytes for each

@@ -21,8 +21,8 @@ from pydantic import (
     model_validator,
 )
 
-from keepstep.common.validation.file_paths import is_plain_path
-from keepstep.common.validation.secret_detection import find_secrets
+from keepstep.common.secrets import find_secrets
+from keepstep.common.validation import is_plain_path
 from keepstep.frameworks.registry import (
     BASES,
     FRAMEWORKS,
@@ -31,11 +31,9 @@ from keepstep.frameworks.registry import (
     list_node_counts,
     sharing_caveat,
 )
-from keepstep.launcher.command.command_line import add_arguments
-from keepstep.launcher.command.translation import BadCommand, parse_launch
-from keepstep.system.accelerators.confinement import confinement_caveat
-from orchestrator.jobs.spec.inputs import InputLocation, InputName
-from orchestrator.jobs.spec.runtime import Runtime
+from keepstep.launcher.command.command_line import BadCommand, add_arguments, parse_launch
+from keepstep.system.accelerators.vendors import confinement_caveat
+from orchestrator.jobs.spec.environment import InputLocation, InputName, Runtime
 from orchestrator.jobs.spec.sections import (
     After,
     CheckpointSettings,
@@ -116,7 +114,7 @@ class JobSpec(SpecSection):
         ),
     )
     framework: Framework = Field(
-        default_factory=lambda: "plain",  # until ``default_framework`` has chosen
+        default_factory=lambda: "plain",  # until ``rules.submission`` has chosen
         description=(
             f"{format_choices(FRAMEWORKS)}. The last two are pytorch. "
             "KeepStep preloads it and sets its cluster variables. "

@@ -20,7 +20,7 @@ from pydantic import (
 from pydantic.fields import FieldInfo
 from pydantic.json_schema import SkipJsonSchema
 
-from keepstep.common.validation.secret_detection import has_url_secret
+from keepstep.common.secrets import has_url_secret
 from orchestrator.jobs.spec.value_types import (
     STORED,
     AnyNumber,
@@ -39,7 +39,7 @@ MAX_WORLD_SIZE = 8192
 MAX_CPUS = 1024
 DEFAULT_CPUS = 1.0
 DEFAULT_MEMORY_GB = 2.0
-# ``spec_defaults`` chooses these resources. They have factories, so that the schema shows no
+# ``rules.submission`` chooses these resources. They have factories, so that the schema shows no
 # constant that a client would then send.
 FOLLOW_GPUS = ("processes_per_node", "cpus_per_node", "memory_gb")
 NO_PASSWORD = (

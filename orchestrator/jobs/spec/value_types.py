@@ -15,7 +15,7 @@ from pydantic import (
 )
 from pydantic_core import PydanticCustomError
 
-from keepstep.common.validation.invisible_characters import is_hidden
+from keepstep.common.validation import is_hidden
 from keepstep.frameworks.registry import FRAMEWORKS
 from keepstep.frameworks.site.sitecustomize import CALLBACKS_VARIABLE
 from keepstep.launcher.command.command_line import split_command

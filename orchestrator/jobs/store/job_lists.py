@@ -1,4 +1,4 @@
-"""Queries for lists of jobs: filters, and pages in two orders.
+"""Queries over many jobs: filters, pages in two orders, and the figures for ``/metrics``.
 
 A list consists of sections, each sorted by one time column. The newest-first list has one section.
 The active-first list has one for each active state, then one for the ended jobs.
@@ -14,6 +14,7 @@ from sqlalchemy import (
     Column,
     ColumnElement,
     Connection,
+    Engine,
     Row,
     and_,
     false,
@@ -25,11 +26,17 @@ from sqlalchemy import (
     tuple_,
 )
 
+from keepstep.protocol.reasons import Reason
 from orchestrator.database import cursors
-from orchestrator.database.results import decode_readable_rows
-from orchestrator.database.rows import escape_for_text_column
-from orchestrator.database.tables import JOBS, LABELS
-from orchestrator.jobs.model.entities import Job
+from orchestrator.database.engine import read_transaction
+from orchestrator.database.rows import decode_readable_rows, escape_for_text_column
+from orchestrator.database.tables import (
+    ATTEMPTS,
+    CHECKPOINTS,
+    JOBS,
+    LABELS,
+)
+from orchestrator.jobs.model.entities import Job, JobMetrics
 from orchestrator.jobs.model.states import ACTIVE, JobState
 
 PAGE_CHARACTERS = 3_000_000  # of the specs on one page; an answer needs up to 10 bytes for each
@@ -153,3 +160,47 @@ def _load_jobs(connection: Connection, ids: list[str]) -> list[Job]:
         for columns in connection.execute(select(JOBS).where(JOBS.c.id.in_(ids)))
     }
     return decode_readable_rows(Job, JOBS, [rows[job_id] for job_id in ids if job_id in rows])
+
+
+_NEWEST_ATTEMPT = (ATTEMPTS.c.job_id == JOBS.c.id) & (ATTEMPTS.c.number == JOBS.c.attempt)
+_WAITING = (
+    select(JOBS.c.created_at, JOBS.c.resumed_at, ATTEMPTS.c.ended_at)
+    .outerjoin_from(JOBS, ATTEMPTS, _NEWEST_ATTEMPT)
+    .where(
+        JOBS.c.state == JobState.PENDING.value,
+        JOBS.c.reason != Reason.WAITING_FOR_JOB.value,
+    )
+)
+_STATES = select(JOBS.c.state, func.count()).group_by(JOBS.c.state)
+_LAST_INTACT_AT = select(func.max(CHECKPOINTS.c.committed_at)).where(
+    CHECKPOINTS.c.job_id == JOBS.c.id, CHECKPOINTS.c.problem.is_(None)
+)
+_TRAINING = (
+    select(JOBS.c.id, ATTEMPTS.c.created_at, _LAST_INTACT_AT.scalar_subquery())
+    .join_from(JOBS, ATTEMPTS, _NEWEST_ATTEMPT)
+    .where(
+        JOBS.c.state.in_([JobState.RUNNING.value, JobState.RECOVERING.value]),
+        JOBS.c.best_step.is_not(None),
+    )
+)
+
+
+def read_job_metrics(engine: Engine) -> JobMetrics:
+    """Return all figures, read in one transaction. Raises Unavailable."""
+    unreachable = select(func.count(JOBS.c.unreachable_since))
+    with read_transaction(engine) as connection:
+        jobs_by_state: dict[str, int] = dict(connection.execute(_STATES).tuples().all())
+        return JobMetrics(
+            jobs={state: jobs_by_state.get(state, 0) for state in JobState},
+            unreachable=connection.execute(unreachable).scalar_one(),
+            checkpoints=connection.execute(select(func.count(CHECKPOINTS.c.id))).scalar_one(),
+            # A pending job has waited since its submit, its resume or its last attempt's end.
+            waiting_since=min(map(_latest_time, connection.execute(_WAITING)), default=None),
+            checkpointed_at={
+                job_id: _latest_time(times) for job_id, *times in connection.execute(_TRAINING)
+            },
+        )
+
+
+def _latest_time(times: Sequence[float | None]) -> float:
+    return max(at for at in times if at is not None)

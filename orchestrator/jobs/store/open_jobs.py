@@ -13,8 +13,7 @@ from typing import Any, NamedTuple
 from sqlalchemy import Connection, Engine, Text, and_, bindparam, func, select, union_all
 
 from orchestrator.database.engine import snapshot_transaction
-from orchestrator.database.results import name_columns
-from orchestrator.database.rows import decode_row
+from orchestrator.database.rows import decode_row, name_columns
 from orchestrator.database.tables import ATTEMPTS, JOBS
 from orchestrator.errors import UnreadableRecordError
 from orchestrator.jobs.model.entities import Attempt, Job

@@ -25,12 +25,17 @@ from sqlalchemy import (
 )
 
 from keepstep.protocol.reasons import LOG_REASONS, WARNINGS
-from orchestrator.accounts.model.permissions import Permission
+from orchestrator.accounts.model import Permission
 from orchestrator.accounts.principal import Principal
 from orchestrator.database import cursors
 from orchestrator.database.engine import read_transaction
-from orchestrator.database.results import decode_readable_rows, name_columns, select_without
-from orchestrator.database.rows import decode_row, escape_for_text_column
+from orchestrator.database.rows import (
+    decode_readable_rows,
+    decode_row,
+    escape_for_text_column,
+    name_columns,
+    select_without,
+)
 from orchestrator.database.tables import (
     ATTEMPTS,
     CHECKPOINTS,
@@ -40,13 +45,18 @@ from orchestrator.database.tables import (
     LABELS,
 )
 from orchestrator.errors import RefusedError
-from orchestrator.jobs.model.entities import Attempt, AwaitedJob, Job, JobEvent, TrackedCheckpoint
+from orchestrator.jobs.model.entities import (
+    Attempt,
+    AwaitedJob,
+    Job,
+    JobEvent,
+    JobMetrics,
+    TrackedCheckpoint,
+)
 from orchestrator.jobs.model.states import FINAL, AttemptState, JobState
-from orchestrator.jobs.rules.insights.metrics import JobMetrics
-from orchestrator.jobs.store.job_lists import build_job_filters, read_job_page
-from orchestrator.jobs.store.metrics import read_job_metrics
+from orchestrator.jobs.store.job_lists import build_job_filters, read_job_metrics, read_job_page
 from orchestrator.nodes.rules.gpu_use import GpuSample
-from orchestrator.nodes.store.gpu_history import read_samples
+from orchestrator.nodes.store import read_samples
 from workers.contract.messages import Incident, NodePlace
 
 T = TypeVar("T")

@@ -18,7 +18,7 @@ from typing import Any
 from pydantic import TypeAdapter
 from sqlalchemy import ColumnElement, Connection, Engine, and_, or_, select, update
 
-from keepstep.snapshot.formats.checkpoint_format import parse_folder_name
+from keepstep.snapshot.checkpoint_format import parse_folder_name
 from orchestrator.database.engine import read_transaction, write_transaction
 from orchestrator.database.rows import decode_columns, escape_for_text_column
 from orchestrator.database.tables import CHECKPOINTS, JOBS, REFERENCES

@@ -36,22 +36,23 @@ from sqlalchemy import (
 )
 
 from orchestrator.accounts.principal import SERVER, Principal
-from orchestrator.accounts.rules.user_limits import UserLimits
-from orchestrator.accounts.store.audit import SqlAudit, add_entries
-from orchestrator.accounts.store.projects import SqlProjects
-from orchestrator.accounts.store.user_usage import enforce_user_limits
-from orchestrator.accounts.store.users import SqlAccounts
-from orchestrator.costs.store.capacity import SqlCapacity
-from orchestrator.costs.store.cost_limits import SqlCostLimits
-from orchestrator.costs.store.ledger import SqlLedger, save_bookings
-from orchestrator.database.engine import read_transaction, write_transaction
+from orchestrator.accounts.rules import UserLimits
+from orchestrator.accounts.store import (
+    SqlAccounts,
+    SqlAudit,
+    SqlProjects,
+    add_entries,
+    enforce_user_limits,
+)
+from orchestrator.costs.store import SqlCapacity, SqlCostLimits, SqlLedger, save_bookings
+from orchestrator.database.engine import WriteProbe, read_transaction, write_transaction
 from orchestrator.database.leases import guard_lease
-from orchestrator.database.results import name_columns
 from orchestrator.database.rows import (
     decode_row,
     encode_json,
     encode_row,
     escape_for_text_column,
+    name_columns,
     require_readable,
 )
 from orchestrator.database.statements import (
@@ -76,7 +77,6 @@ from orchestrator.database.tables import (
     SECRETS,
     STATUS,
 )
-from orchestrator.database.write_probe import WriteProbe
 from orchestrator.errors import KeyReusedError, RefusedError
 from orchestrator.jobs.model.actions import JobUpdate
 from orchestrator.jobs.model.entities import Attempt, Job, JobEvent, TrackedCheckpoint
@@ -85,7 +85,7 @@ from orchestrator.jobs.model.references import (
     DependentJob,
     list_named_references,
 )
-from orchestrator.jobs.model.stops import Stop
+from orchestrator.jobs.model.states import Stop
 from orchestrator.jobs.store.job_lists import build_job_filters
 from orchestrator.jobs.store.open_jobs import OpenJobCache
 from orchestrator.jobs.store.queries import FINAL_STATES, OPEN_STATES, JobQueries
@@ -95,8 +95,8 @@ from orchestrator.jobs.store.references import (
     lock_jobs,
     lock_sources,
 )
-from orchestrator.nodes.store.nodes import SqlNodes
-from orchestrator.notifications.rules.messages import audit_preemptions, build_job_notifications
+from orchestrator.nodes.store import SqlNodes
+from orchestrator.notifications.rules import audit_preemptions, build_job_notifications
 from orchestrator.notifications.store import SqlOutbox, add_notifications
 from workers.contract.messages import CheckpointCheck, CheckpointRecord, Incident
 

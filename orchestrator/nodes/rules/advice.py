@@ -1,4 +1,7 @@
-"""Explains a node to its operator: how it is, why, what happens next, and what to do. PURE."""
+"""Explains a node to its operator: how it is, why, what happens next, and what to do. PURE.
+
+It asks for a person once for each outage of a node.
+"""
 
 from __future__ import annotations
 
@@ -8,8 +11,14 @@ from dataclasses import dataclass, replace
 from enum import StrEnum
 
 from orchestrator.nodes.model.node import DesiredNodeState
-from orchestrator.nodes.model.records import ClusterAlarms, NodeReason, NodeRecord, QuarantineState
-from orchestrator.nodes.model.repairs import RepairState
+from orchestrator.nodes.model.records import (
+    ClusterAlarms,
+    NodeChange,
+    NodeReason,
+    NodeRecord,
+    QuarantineState,
+    RepairState,
+)
 from orchestrator.nodes.rules.quarantine import MAX_RETURNS, count_returns, probation_ends_at
 from orchestrator.nodes.rules.repairs import choose_remedy, find_site_fault
 from workers.contract.health import find_main_fault
@@ -282,3 +291,29 @@ def _say_when_checked(record: NodeRecord, busy: bool, now: float) -> str:
 def _join_sentences(*sentences: str | None) -> str | None:
     """Join the sentences that are not empty, adding missing periods. None if there are none."""
     return " ".join(s if s.endswith((".", "!", "?")) else f"{s}." for s in sentences if s) or None
+
+
+RESTART_S = 600.0  # for a node to return after its own shutdown, or after that of the cluster
+
+
+def escalate_node(change: NodeChange, is_busy: bool, alarms: ClusterAlarms) -> None:
+    """Set ``change.request`` if the node needs a person for the first time since it was well.
+
+    A repair that was blocked and then fails asks again.
+    """
+    record = change.record
+    is_in_service = record.reachable and record.automatic is None
+    has_trouble = not is_in_service or record.server_conditions or record.monitor_conditions
+    if record.seen.is_server or not (has_trouble or record.is_escalated):  # like most nodes
+        return
+    advice = explain_node(record, is_busy, alarms, change.now)
+    is_restarting = (
+        not record.reachable
+        and record.seen_since not in record.losses
+        and change.now - record.seen_since < RESTART_S
+    )
+    if advice.needs_action and not record.is_escalated and not is_restarting:
+        change.set(is_escalated=True)
+        change.request = advice.summary
+    elif (is_in_service and not advice.needs_action) or record.repair_state is RepairState.RUNNING:
+        change.set(is_escalated=False)

@@ -10,7 +10,7 @@ from dataclasses import replace
 from functools import cache
 from itertools import islice
 
-from keepstep.common.formatting.units import format_names
+from keepstep.common.formatting import format_names
 from keepstep.protocol.reasons import Reason
 from orchestrator.jobs.model.entities import ClusterView, Job
 from orchestrator.nodes.model.node import DesiredNodeState, Node, NodeState
@@ -18,14 +18,15 @@ from orchestrator.nodes.model.records import NodeRecord
 from orchestrator.nodes.rules.checks import is_blocking_jobs
 from orchestrator.nodes.rules.repairs import list_hit_nodes
 from orchestrator.nodes.rules.suspects import FLAPS, count_losses
-from orchestrator.scheduling.model.outcomes import JobPlacement, WaitExplanation
-from orchestrator.scheduling.model.resources import (
+from orchestrator.scheduling.model import (
+    JobPlacement,
     NodeRequirements,
+    PlacementRequest,
+    WaitExplanation,
     has_capacity,
     make_capacity,
     node_requirements,
 )
-from orchestrator.scheduling.model.workloads import PlacementRequest
 from workers.contract.health import GPU_DRILL, find_node_fault
 
 NOT_SHARED = "left out, because the storage is not shared there, see `keepstep node list`"

@@ -10,7 +10,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import NamedTuple
 
-from keepstep.common.formatting.units import format_quantity
+from keepstep.common.formatting import format_quantity
 from keepstep.protocol.reasons import EventReason
 from orchestrator.jobs.model.entities import Attempt, ClusterView, IdleGpus, JobEvent
 from orchestrator.jobs.model.states import AttemptState, JobState

@@ -11,8 +11,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
-from orchestrator.nodes.model.names import HEAD
-from orchestrator.nodes.model.node import DesiredNodeState, Node, NodeState
+from orchestrator.nodes.model.node import HEAD, DesiredNodeState, Node, NodeState
 from orchestrator.nodes.model.records import (
     CLOUD,
     DAY,
@@ -23,7 +22,7 @@ from orchestrator.nodes.model.records import (
     ServerCondition,
 )
 from workers.contract.health import HealthAction, HealthReport
-from workers.contract.machines import LOOPBACK
+from workers.contract.names import LOOPBACK
 
 OLD_IDS = 3  # kept per node, because an incident may arrive after its node has restarted
 # A notice counts as withdrawn only this long after its deadline. Until then, a new monitor may just

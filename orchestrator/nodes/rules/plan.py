@@ -23,13 +23,11 @@ from orchestrator.nodes.model.records import (
     ServerCondition,
 )
 from orchestrator.nodes.rules import checks, suspects
-from orchestrator.nodes.rules.advice import ALARM_MESSAGES
+from orchestrator.nodes.rules.advice import ALARM_MESSAGES, escalate_node
 from orchestrator.nodes.rules.availability import find_needed_nodes
-from orchestrator.nodes.rules.escalation import escalate_node
 from orchestrator.nodes.rules.observation import apply_health_report, is_forgotten, observe_nodes
 from orchestrator.nodes.rules.quarantine import advance_quarantine
-from orchestrator.nodes.rules.repairs import RepairFacts, advance_repairs
-from orchestrator.nodes.rules.tenants import Tenant
+from orchestrator.nodes.rules.repairs import RepairFacts, Tenant, advance_repairs
 from workers.contract.health import CheckResult, HealthReport
 from workers.contract.messages import Incident
 

@@ -27,9 +27,9 @@ from orchestrator.nodes.model.records import (
     PendingCheck,
     Quarantine,
     QuarantineState,
+    RepairState,
     ServerCondition,
 )
-from orchestrator.nodes.model.repairs import RepairState
 from orchestrator.nodes.rules.checks import PROBATION_S, RETRY_S, NodeFacts, retry_check_at
 from workers.contract.health import GPU_DRILL, CheckLevel, Condition, HealthAction
 

@@ -17,13 +17,18 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 
-from keepstep.common.formatting.units import format_names
-from orchestrator.jobs.model.entities import Job
-from orchestrator.jobs.model.states import JobState
+from keepstep.common.formatting import format_names
+from orchestrator.jobs.model.entities import Attempt, ClusterView, Job
+from orchestrator.jobs.model.states import AttemptState, JobState
 from orchestrator.nodes.model.node import DesiredNodeState
-from orchestrator.nodes.model.records import DAY, NodeChange, NodeReason, NodeRecord
-from orchestrator.nodes.model.repairs import Repair, RepairState
-from orchestrator.nodes.rules.tenants import Tenant
+from orchestrator.nodes.model.records import (
+    DAY,
+    NodeChange,
+    NodeReason,
+    NodeRecord,
+    Repair,
+    RepairState,
+)
 from workers.contract.health import (
     SITE_CHECK,
     CheckStatus,
@@ -34,6 +39,41 @@ from workers.contract.health import (
     RepairOrder,
     find_main_fault,
 )
+
+
+@dataclass(frozen=True)
+class Tenant:
+    """A job that holds nodes."""
+
+    job_id: str
+    node_ids: frozenset[str]
+    can_save: bool
+
+
+def list_tenants(cluster: ClusterView, now: float) -> list[Tenant]:
+    jobs = {job.id: job for job in cluster.jobs}
+    return [
+        Tenant(
+            job_id,
+            frozenset(place.node_id for place in attempt.nodes),
+            job_id in jobs and _can_save(jobs[job_id], attempt, now),
+        )
+        for job_id, attempt in cluster.attempts.items()
+        if attempt.state is not AttemptState.ENDED
+    ]
+
+
+def _can_save(job: Job, attempt: Attempt, now: float) -> bool:
+    """Return whether the job loses no work if it is asked to save and leave."""
+    if job.cannot_save(now):
+        return False
+    is_training = job.state is JobState.RUNNING and attempt.state is AttemptState.ACTIVE
+    if job.preemptible or not is_training:
+        return True
+    is_protected = not job.protection.has_stepped_down and job.scheduling.can_resume is not False
+    has_snapshots = all(rank.restored_at for rank in attempt.ranks if not rank.serves)
+    return is_protected and has_snapshots and job.spec.restart.enabled
+
 
 MOVE_S = 300.0  # for the jobs of a draining node to move, before they must save and leave
 EVACUATE_S = 1800.0  # for them to leave, while the others wait; 1 TB takes 17 minutes to save

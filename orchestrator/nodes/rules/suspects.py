@@ -10,7 +10,6 @@ from collections import Counter
 from collections.abc import Collection, Iterable, Sequence
 
 from orchestrator.jobs.model.entities import Job
-from orchestrator.nodes.model.node_history import AvoidedNode, NodeTrouble
 from orchestrator.nodes.model.records import (
     DAY,
     NodeChange,
@@ -19,6 +18,7 @@ from orchestrator.nodes.model.records import (
     NodeStrike,
     ServerCondition,
 )
+from orchestrator.scheduling.model import AvoidedNode, NodeTrouble
 from workers.contract.health import Condition, HealthAction
 from workers.contract.messages import FailureClass, Incident
 from workers.policy.diagnosis.verdict import KILLS

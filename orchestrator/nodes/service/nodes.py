@@ -30,7 +30,7 @@ from orchestrator.nodes.rules.advice import NodeAdvice, explain_node, raised_ala
 from orchestrator.nodes.rules.gpu_use import GpuSample
 from orchestrator.nodes.rules.observation import is_forgotten, observe_nodes
 from orchestrator.nodes.rules.plan import NodePlan
-from orchestrator.nodes.store.nodes import SqlNodes
+from orchestrator.nodes.store import SqlNodes
 from workers.contract.health import Usage
 
 _TRIES = 20  # if the reconciler changes the same node at the same time

@@ -4,6 +4,10 @@ which nodes to leave.
 PURE. A coordinator acknowledges its ``Assignment`` by repeating it in its ``NodeReport``. While
 it adds findings of its own, the two differ, and each pass sends the assignment again.
 
+A "reserve" is an agent without ranks on a free node. It gets ready like a spare, but holds no
+capacity and costs the job nothing. If the scheduler grants its node to the job, the same agent goes
+on. If another job gets the node, the reserve ends, and that job does not wait for it.
+
 Invariants
 - A node is saved with the attempt before its coordinator hears of it. It stays there until the
   coordinator has released it.
@@ -17,26 +21,100 @@ and reports name nodes by their index in the attempt.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import replace
 from datetime import UTC, datetime
 
+from keepstep.frameworks.registry import FRAMEWORKS
 from keepstep.protocol.reasons import EventReason
-from orchestrator.jobs.model.actions import AssignGroup, JobUpdate
-from orchestrator.jobs.model.entities import Attempt, ClusterView, Job, JobEvent
-from orchestrator.jobs.model.rule_errors import NO_JOB, guard_rule
+from orchestrator.jobs.model.actions import NO_JOB, AssignGroup, JobUpdate, guard_rule
+from orchestrator.jobs.model.entities import Attempt, ClusterView, Job, JobEvent, is_training
+from orchestrator.jobs.model.states import AttemptState
 from orchestrator.jobs.rules.lifecycle.avoided_nodes import find_unwanted_node
 from orchestrator.jobs.rules.lifecycle.group_spec import StorageLayout, build_group_spec
 from orchestrator.nodes.model.node import DesiredNodeState, Node
-from orchestrator.scheduling.model.claims import EvictionKind, PlannedEviction
+from orchestrator.scheduling.model import GPUS, EvictionKind, PlannedEviction, node_requirements
 from orchestrator.scheduling.rules.explanations import describe_victims
-from orchestrator.scheduling.rules.pool import NodeCapacity
+from orchestrator.scheduling.rules.pool import NodeCapacity, NodePool
 from orchestrator.scheduling.rules.queue import QueueDecision
-from orchestrator.scheduling.rules.requests import node_report, unacknowledged_nodes
-from orchestrator.scheduling.rules.reserves import choose_reserves
-from workers.contract.assignment import Assignment, Revision
+from orchestrator.scheduling.rules.requests import (
+    list_node_capacities,
+    list_node_labels,
+    node_report,
+    unacknowledged_nodes,
+)
+from workers.contract.group_spec import Assignment, Revision
 from workers.contract.health import NodeFault
 from workers.contract.messages import NodeReport, Vacate
+
+AFTER_S = 20.0  # from an attempt's first step, so that short jobs get no reserve
+
+
+def choose_reserves(
+    updates: Iterable[JobUpdate], cluster: ClusterView, granted: Collection[str], now: float
+) -> dict[str, NodeCapacity]:
+    """Return by job id the node that should be its reserve. A node serves one job.
+
+    ``granted``: ids of the nodes that the scheduler has given away in this pass.
+    """
+    jobs = list(_list_gaining_jobs(updates, cluster, now))
+    if not jobs:
+        return {}
+    attempts = [each for each in cluster.attempts.values() if each.state is not AttemptState.ENDED]
+    held = {place.node_id for attempt in attempts for place in attempt.nodes}.union(granted)
+    in_use = {place.node_id for attempt in attempts for place in attempt.reserves}
+    nodes = {node.id: node for node in cluster.nodes or ()}
+    free = (node for node in nodes.values() if node.id not in held)
+    pool = NodePool(list_node_capacities(free, attempts=(), groups={}))
+    chosen: dict[str, NodeCapacity] = {}
+    taken: set[str] = set()
+    jobs.sort(key=lambda each: (-each[0].spec.priority, each[0].created_at))
+    for job, attempt, report in jobs:
+        if len(taken) == len(pool.nodes):
+            break
+        own = {place.node_id for place in attempt.reserves}
+        barred = taken.union(
+            report.shunned,
+            report.unfit,
+            job.scheduling.node_history.avoided,
+            cluster.nodes_in_check - own,  # imports would disturb a check, but waiting does not
+        )
+        fitting = _list_fitting_nodes(job, attempt, nodes, pool, barred)
+        if fitting:
+            # The scheduler gives away low ids first, so a high one stays free for longest.
+            best = max(fitting, key=lambda node: (node.id in own, node.id not in in_use, node.id))
+            chosen[job.id] = best
+            taken.add(best.id)
+    return chosen
+
+
+def _list_gaining_jobs(
+    updates: Iterable[JobUpdate], cluster: ClusterView, now: float
+) -> Iterator[tuple[Job, Attempt, NodeReport]]:
+    """Yield the jobs whose next node would take long to get ready."""
+    for update in updates:
+        job, attempt = update.job, update.attempt
+        report = node_report(job, attempt, cluster)
+        if attempt is None or report is None or job.spec.resources.spare_nodes:
+            continue
+        is_slow_to_start = FRAMEWORKS[job.spec.framework].preload or job.spec.runtime is not None
+        is_due = is_training(job) and now - (attempt.started_at or now) >= AFTER_S
+        # A job that recovers keeps its reserve.
+        if is_slow_to_start and job.spec.restart.enabled and (is_due or attempt.reserves):
+            yield job, attempt, report
+
+
+def _list_fitting_nodes(
+    job: Job, attempt: Attempt, nodes: Mapping[str, Node], pool: NodePool, barred: Collection[str]
+) -> list[NodeCapacity]:
+    """Return the nodes of the ``pool`` that could replace one of the job's."""
+    requirements = node_requirements(job.spec.resources)
+    selector = requirements.selector.agreeing_with(list_node_labels(attempt, nodes))
+    mask = pool.nodes_with_capacity(requirements.with_selector(selector), barred)
+    fitting = (pool.nodes[column] for column in mask.nonzero()[0])
+    # Ray chooses a job's GPUs only when it holds them. With none or all, there is no choice.
+    return [node for node in fitting if attempt.gpus_per_node in (0, node.total.get(GPUS))]
+
 
 DEADLINE_MARGIN_S = 10.0  # a job leaves this early, plus the time of two saves and three steps
 # This close to a deadline, a job does not wait for a replacement that is not even granted.

@@ -16,8 +16,8 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from orchestrator.nodes.model.labels import GPU_TYPE, NodeLabels, NodeSelector, get_label
-from orchestrator.scheduling.model.resources import (
+from orchestrator.nodes.model.node import GPU_TYPE, NodeLabels, NodeSelector, get_label
+from orchestrator.scheduling.model import (
     GPUS,
     ROUNDING,
     Capacity,

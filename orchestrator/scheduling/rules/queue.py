@@ -1,29 +1,64 @@
-"""Runs the scheduler on the observed cluster, and answers each waiting job. PURE."""
+"""Runs the scheduler on the observed cluster, and answers each waiting job. PURE.
+
+A job stays out of the queue while ``max_parallel`` others with its label have a turn.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections import Counter
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 
 from keepstep.protocol.reasons import Reason
+from orchestrator.jobs.model.actions import guard_rule
 from orchestrator.jobs.model.entities import ClusterView, Job
-from orchestrator.jobs.model.rule_errors import guard_rule
-from orchestrator.jobs.model.states import AttemptState
+from orchestrator.jobs.model.states import AttemptState, JobState
 from orchestrator.nodes.model.node import DesiredNodeState, Node, NodeState
 from orchestrator.nodes.rules.availability import name_closed_nodes
-from orchestrator.scheduling.model.claims import CapacityClaim
-from orchestrator.scheduling.model.outcomes import JobPlacement, WaitExplanation
-from orchestrator.scheduling.model.workloads import PlacementRequest
+from orchestrator.scheduling.model import (
+    CapacityClaim,
+    JobPlacement,
+    PlacementRequest,
+    WaitExplanation,
+)
 from orchestrator.scheduling.rules.explanations import explain_schedule
-from orchestrator.scheduling.rules.node_capacity import list_node_capacities
-from orchestrator.scheduling.rules.parallel_limits import explain_parallel_limits
 from orchestrator.scheduling.rules.pool import NodePool
 from orchestrator.scheduling.rules.requests import (
     build_running_job,
     build_running_request,
     build_waiting_request,
+    list_node_capacities,
 )
 from orchestrator.scheduling.rules.scheduler import SchedulingResult, schedule_jobs
+
+
+def explain_parallel_limits(jobs: Iterable[Job]) -> dict[str, WaitExplanation]:
+    """Return by id the pending jobs that must wait for their turn.
+
+    ``jobs``: all that have not ended. Those with nodes keep their turn, and the oldest pending ones
+    get the rest. Only jobs of one project that name the same label in ``max_parallel`` count.
+    """
+    competing = [job for job in jobs if job.spec.max_parallel and _wants_turn(job)]
+    competing.sort(key=lambda job: (job.state is JobState.PENDING, job.created_at, job.id))
+    turns = Counter[tuple[str, str]]()
+    waiting = {}
+    for job in competing:
+        limit = job.spec.max_parallel
+        assert limit is not None
+        label = f"{limit.label}={job.spec.labels[limit.label]}"
+        if job.state is JobState.PENDING and turns[job.project, label] >= limit.jobs:
+            text = f"waits for its turn, because jobs with {label} run {limit.jobs} at a time"
+            waiting[job.id] = WaitExplanation(Reason.WAITING_FOR_QUOTA, text)
+        else:
+            turns[job.project, label] += 1
+    return waiting
+
+
+def _wants_turn(job: Job) -> bool:
+    if job.state is JobState.PENDING:
+        return job.stop is None and not job.awaits
+    return job.state is not JobState.SUSPENDED and not job.state.final
+
 
 SCHEDULER_REASONS = (Reason.WAITING_FOR_ROOM, Reason.WAITING_FOR_NODES, Reason.WAITING_FOR_QUOTA)
 QueueResponses = dict[str, JobPlacement | WaitExplanation]  # by job id

@@ -19,18 +19,16 @@ from functools import cache, cached_property
 from operator import attrgetter
 from typing import NamedTuple
 
-from orchestrator.accounts.model.projects import ANY_TYPE, Project
-from orchestrator.scheduling.model.outcomes import Obstacle
-from orchestrator.scheduling.model.resources import (
+from orchestrator.accounts.model import ANY_TYPE, Project
+from orchestrator.scheduling.model import (
     NodeRequirements,
-    has_capacity,
-    subtract_capacity,
-)
-from orchestrator.scheduling.model.workloads import (
+    Obstacle,
     PlacementRequest,
     QueueKey,
     RunningJob,
     SchedulerConfig,
+    has_capacity,
+    subtract_capacity,
 )
 
 GpuCounts = Mapping[str, float]  # by GPU type, or by the name of a quota

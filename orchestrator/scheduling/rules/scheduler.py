@@ -18,20 +18,19 @@ from itertools import chain
 from operator import attrgetter
 from typing import NamedTuple
 
-from orchestrator.nodes.model.labels import GPU_TYPE, get_label
-from orchestrator.scheduling.model.claims import CapacityClaim
-from orchestrator.scheduling.model.outcomes import Obstacle
-from orchestrator.scheduling.model.workloads import (
+from orchestrator.nodes.model.node import GPU_TYPE, get_label
+from orchestrator.scheduling.model import (
+    CapacityClaim,
+    Obstacle,
     PlacementRequest,
     RequestShape,
     RunningJob,
     SchedulerConfig,
 )
-from orchestrator.scheduling.rules import victims
-from orchestrator.scheduling.rules.claims import ClaimBook
+from orchestrator.scheduling.rules import preemption
 from orchestrator.scheduling.rules.pool import NodeMask, NodePool
+from orchestrator.scheduling.rules.preemption import ClaimBook, Reservation
 from orchestrator.scheduling.rules.quota_shares import CappedRequest, QuotaAccounts, cap_request
-from orchestrator.scheduling.rules.reservations import Reservation
 
 # These two limit the time of a pass. The next pass does the rest.
 MOST_STARTS = 500
@@ -225,14 +224,14 @@ class _SchedulerPass:
             return Obstacle.CAPACITY
         claim = self._claim(capped, over_limit=())
         if claim is None and self._reservation is None:
-            tiers = victims.list_candidates(capped, self._accounts, self._now)
+            tiers = preemption.list_candidates(capped, self._accounts, self._now)
             self._reservation = Reservation(capped, self._pool, chain(*tiers))
         return None if claim and claim.binds else Obstacle.CAPACITY
 
     def _claim_within_limit(self, capped: CappedRequest) -> Obstacle | None:
         """Preempt jobs of the request's own project, so that it fits under the project's limit."""
         request = capped.request
-        over_limit = victims.find_victims_over_limit(capped, self._accounts[request.project])
+        over_limit = preemption.find_victims_over_limit(capped, self._accounts[request.project])
         if request.only_spares or over_limit is None:
             return Obstacle.LIMIT
         claim = self._claim(capped, over_limit)
@@ -309,15 +308,15 @@ class _SchedulerPass:
         # Try for all wanted nodes first, then for the fewest that it can use.
         for count in sorted({request.round_down(capped.nodes), request.min_nodes}, reverse=True):
             tiers = self._offer_candidates(capped, over_limit)
-            if selection := victims.choose_victims(outlook, capped, count, tiers, barred):
+            if selection := preemption.choose_victims(outlook, capped, count, tiers, barred):
                 return self._book.add(request, selection, over_limit)
         return None
 
     def _offer_candidates(
         self, capped: CappedRequest, over_limit: Sequence[RunningJob]
-    ) -> Iterator[list[victims.PreemptionCandidate]]:
+    ) -> Iterator[list[preemption.PreemptionCandidate]]:
         yield []  # jobs that leave anyway may free enough, which saves the costly list
-        tiers = victims.list_candidates(capped, self._accounts, self._now)
+        tiers = preemption.list_candidates(capped, self._accounts, self._now)
         self._search_budget -= sum(map(len, tiers))
         for tier in tiers:
             yield [candidate for candidate in tier if candidate.job not in over_limit]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from api.cli.gpu_doctor.jobs import run_bare
+from api.cli.gpu_doctor.command import run_bare
 
 
 def test_the_bare_run_times_its_steps_on_each_gpu(stand_in: dict[str, str], monkeypatch: pytest.MonkeyPatch) -> None:

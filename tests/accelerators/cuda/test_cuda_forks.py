@@ -19,7 +19,7 @@ from transformers import Trainer
 BEFORE_AND_AFTER = """
 import ctypes, sys
 from keepstep.launcher.launcher import preload_framework
-from keepstep.launcher.preload.started_device import find_started_device
+from keepstep.launcher.preload.side_effects import find_started_device
 assert preload_framework(sys.argv[1]) is None
 print(find_started_device(), ctypes.c_long.in_dll(ctypes.CDLL("libcuda.so.1"), "fake_started_by").value)
 exec(sys.argv[2])

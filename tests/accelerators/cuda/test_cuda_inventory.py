@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from api.cli.gpu_doctor.checks import DetectedGpu
-from api.cli.gpu_doctor.machine import find_gpus
+from api.cli.gpu_doctor.command import find_gpus
 
 
 def test_it_finds_versions_and_the_visible_gpus(stand_in: dict[str, str], monkeypatch: pytest.MonkeyPatch) -> None:

@@ -44,7 +44,7 @@ def test_a_new_interpreter_without_keepstep_shows_where_it_waits(tmp_path: Path,
 def test_the_coordinator_ends_a_collective_that_never_finishes(
     tmp_path: Path, stand_in: dict[str, str], monkeypatch: pytest.MonkeyPatch, trainer: str
 ) -> None:
-    monkeypatch.setattr("workers.policy.diagnosis.collective_waits.OVERDUE_S", 1.0)
+    monkeypatch.setattr("workers.policy.diagnosis.hang_proof.OVERDUE_S", 1.0)
     job = {"framework": "pytorch", "strategy": "ddp", "command": ("python", "train.py", trainer), "gpus_per_node": 1}
     spec = led_spec(tmp_path, env=stand_in | {"CUDA_VISIBLE_DEVICES": "0"}, deadlock_s=1.0, **job)
 

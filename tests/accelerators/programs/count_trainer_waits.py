@@ -9,7 +9,7 @@ import transformers
 
 import keepstep.lightning
 import keepstep.transformers
-from keepstep.frameworks.pytorch.monitoring.step_counter import stop_counting
+from keepstep.frameworks.pytorch.step_counter import stop_counting
 from tests.accelerators.counters import count
 
 STEPS, SAMPLES = 10, [{"x": torch.ones(4)}] * 12  # three steps per epoch

@@ -14,9 +14,9 @@ from torch import nn
 
 import keepstep
 from keepstep.protocol.status_page import StatusPage
-from keepstep.snapshot.async_copy.tensor_probe import TensorProbe
-from keepstep.snapshot.formats.slots import list_snapshots
-from keepstep.snapshot.transfer.device_to_host import SideStreamCopy
+from keepstep.snapshot.slots import list_snapshots
+from keepstep.snapshot.writing.device_to_host import SideStreamCopy
+from keepstep.snapshot.writing.mutation_guard import TensorProbe
 from tests.accelerators.counters import count
 from tests.keepstep.restored import read_snapshot
 

@@ -12,7 +12,7 @@ import simulated_device
 import torch
 
 import keepstep
-from keepstep.snapshot.transfer import device_to_host
+from keepstep.snapshot.writing import device_to_host
 from tests.keepstep.restored import read_snapshot
 
 

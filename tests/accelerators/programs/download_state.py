@@ -7,7 +7,7 @@ from pathlib import Path
 import torch
 
 import keepstep
-from keepstep.snapshot.formats.slots import list_snapshots
+from keepstep.snapshot.slots import list_snapshots
 from tests.accelerators.counters import count, is_locked, switch
 from tests.keepstep.restored import read_snapshot
 

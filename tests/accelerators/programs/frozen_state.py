@@ -6,7 +6,7 @@ from pathlib import Path
 import torch
 
 import keepstep
-from keepstep.snapshot.formats.slots import HEADER, list_snapshots, slot_path
+from keepstep.snapshot.slots import HEADER, list_snapshots, slot_path
 from tests.accelerators.counters import count
 from tests.keepstep.restored import read_snapshot
 

@@ -9,7 +9,7 @@ import torch
 import torch.distributed as dist
 
 import keepstep
-from keepstep.frameworks.pytorch.distributed.flight_recorder import summarize_dumps
+from keepstep.frameworks.pytorch.flight_recorder import summarize_dumps
 from keepstep.system.accelerators.torch_build import accelerator_type
 
 device = torch.device(accelerator_type() or "cpu")

@@ -4,7 +4,7 @@ import torch
 
 import keepstep
 from keepstep.common.stopwatch import COMMUNICATION, STOPWATCH
-from keepstep.frameworks.pytorch.monitoring.timing import DeviceTimer
+from keepstep.frameworks.pytorch.timing import DeviceTimer
 from tests.accelerators.counters import switch
 
 timer = DeviceTimer(keepstep.start().device)

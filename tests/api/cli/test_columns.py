@@ -11,8 +11,8 @@ from rich.cells import cell_len
 from typer.main import get_command
 from typer.testing import CliRunner
 
+from keepstep.cli.layout import wrap_text
 from keepstep.cli.main import app
-from keepstep.cli.output.layout import wrap_text
 from orchestrator.jobs.model.states import JobState
 from orchestrator.nodes.model.node import Node, NodeState
 from tests.api.awkward_texts import PROSE

@@ -13,12 +13,11 @@ import pytest
 from cryptography.fernet import Fernet
 from typer.testing import CliRunner
 
-from api.cli import doctor, node_doctor
-from api.joining import membership
+from api.cli import doctor
+from api.joining import join_client
 from keepstep.cli.main import app
 from keepstep.client.discovery import ServerRecord
-from orchestrator.accounts.model.permissions import UserRole
-from orchestrator.accounts.model.projects import Project
+from orchestrator.accounts.model import Project, UserRole
 from orchestrator.accounts.service.users import UserService
 from orchestrator.cluster.processes.ray_node import MachineOptions
 from orchestrator.database.engine import open_engine
@@ -168,7 +167,7 @@ def listed(name: str, status: str, state: str = "READY", needs_action: bool = Fa
 
 def test_a_thousand_nodes_take_a_few_rows() -> None:
     late = listed("late", "warning") | {"why": "The clock is off by 9 s."}
-    found = node_doctor.summarize_nodes([*(listed(f"n{n}", "healthy") for n in range(999)), late])
+    found = doctor.summarize_nodes([*(listed(f"n{n}", "healthy") for n in range(999)), late])
     assert [row.detail for row in found] == ["late: The clock is off by 9 s.", "n0, n1, n2 and 996 more"]
 
 
@@ -183,16 +182,16 @@ def test_a_thousand_nodes_take_a_few_rows() -> None:
     ],
 )
 def test_a_node_that_is_out_on_purpose_is_no_problem(node: Any, is_ok: bool) -> None:
-    (found,) = node_doctor.summarize_nodes([node])
+    (found,) = doctor.summarize_nodes([node])
     assert found.ok is is_ok
 
 
 @pytest.mark.slow
 def test_a_machine_that_has_joined_is_not_examined_as_a_server(tmp_path: Path, taken_port: int) -> None:
     state = tmp_path / "node"
-    membership.save_membership(
+    join_client.save_membership(
         state,
-        membership.StoredMembership(head=f"127.0.0.1:{taken_port}", ray_token="t", storage=str(tmp_path), machine=MachineOptions(gpus=0)),
+        join_client.StoredMembership(head=f"127.0.0.1:{taken_port}", ray_token="t", storage=str(tmp_path), machine=MachineOptions(gpus=0)),
     )
     found = {finding.name: finding.ok for finding in doctor.examine_all(load_server_settings(state))}
     assert [found.get(name) for name in ("node", "cluster", "storage", "monitoring", "database")] == [False, True, False, True, None]

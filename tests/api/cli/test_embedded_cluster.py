@@ -17,7 +17,7 @@ from keepstep.cli.main import app
 from keepstep.client.errors import SettingsError
 from orchestrator import maintenance, saved_options
 from orchestrator.bootstrap import run_control_plane
-from orchestrator.cluster.processes import cluster_processes, cluster_record, embedded_cluster
+from orchestrator.cluster.processes import cluster_record, embedded_cluster
 from orchestrator.database.engine import open_engine
 from orchestrator.database.leases import take_lease
 from orchestrator.errors import Unavailable
@@ -69,8 +69,8 @@ def test_processes_of_another_user_are_not_mistaken_for_the_head(tmp_path: Path)
     cluster = cluster_record.ClusterRecord(secrets.token_hex(8), "127.0.0.1:1", "t", str(tmp_path), 1)
     theirs = like_a_head(cluster.id, cwd="/", **AS_NOBODY)
     try:
-        assert len(cluster_processes.list_cluster_processes(cluster.id)) == 2
-        assert cluster_processes.find_head(cluster) == {}
+        assert len(cluster_record.list_cluster_processes(cluster.id)) == 2
+        assert cluster_record.find_head(cluster) == {}
     finally:
         for process in theirs:
             process.kill()

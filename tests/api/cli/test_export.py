@@ -19,7 +19,7 @@ from typer.testing import CliRunner
 from keepstep import Client
 from keepstep.cli.main import app
 from keepstep.client.errors import ApiError, BadInput, ServerDown
-from keepstep.snapshot.checkpoints.export import make_scratch_folder
+from keepstep.snapshot.checkpoints.checkpoint import make_scratch_folder
 from tests.api.conftest import Running
 from tests.api.server_state import job, store_checkpoints  # noqa: F401, a fixture for here too
 from tests.keepstep.restored import read_staged

@@ -14,9 +14,9 @@ import httpx
 import pytest
 import xxhash
 
+from keepstep.client import download
 from keepstep.client.client import Client
 from keepstep.client.errors import BadInput
-from keepstep.client.transfer import download
 from tests.api.cli.calls import keepstep
 from tests.api.conftest import Running
 from tests.api.job_files import job_with_outputs

@@ -13,9 +13,18 @@ from typing import Any
 
 import pytest
 
-from api.cli.gpu_doctor.checks import DetectedGpu, DoctorJobResult, judge_fault, judge_machine, judge_size, judge_training
-from api.cli.gpu_doctor.machine import describe_machine, redact_private_data
-from api.cli.gpu_doctor.timing import CHECKPOINT_STEP, SNAPSHOT_EVERY, judge_timing
+from api.cli.gpu_doctor.checks import (
+    CHECKPOINT_STEP,
+    SNAPSHOT_EVERY,
+    DetectedGpu,
+    DoctorJobResult,
+    judge_fault,
+    judge_machine,
+    judge_size,
+    judge_timing,
+    judge_training,
+)
+from api.cli.gpu_doctor.command import describe_machine, redact_private_data
 
 GB = 10**9
 IDLE, BUSY = DetectedGpu("0", "H100", 80 * GB, False), DetectedGpu("1", "H100", 80 * GB, True)

@@ -13,8 +13,7 @@ import pytest
 from keepstep.cli.commands.run import parse_gpus
 from keepstep.client.errors import BadInput
 from keepstep.launcher.command.command_line import SHELL, split_command
-from orchestrator.jobs.rules.submission.default_framework import guess_framework
-from orchestrator.jobs.rules.submission.spec_defaults import derive_name
+from orchestrator.jobs.rules.submission import derive_name, guess_framework
 from tests.api.archives import zip_of
 from tests.api.cli.calls import job_file, keepstep
 from tests.api.conftest import Running

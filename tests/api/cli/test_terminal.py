@@ -12,10 +12,10 @@ from pathlib import Path
 
 import pytest
 
+from keepstep.cli import show
 from keepstep.cli.main import app
 from keepstep.cli.main import job as job_commands
-from keepstep.cli.output import show
-from keepstep.cli.output.terminal import RESET, LogPrinter, escape_controls
+from keepstep.cli.show import RESET, LogPrinter, escape_controls
 from orchestrator.jobs.model.states import AttemptState, JobState
 from orchestrator.jobs.spec.job_spec import JobSpec
 from orchestrator.jobs.spec.value_types import STORED
@@ -106,8 +106,8 @@ def test_only_these_print_around_the_guard() -> None:
     """``raw_stream`` is for output whose control characters all come from KeepStep. Downloads and `exec` are raw on purpose."""
     around = re.compile(r"\braw_stream\(|\.buffer\b|__stdout__|__stderr__|os\.write\(")
     found = {str(path.relative_to(top)) for top in CLI for path in top.rglob("*.py") if around.search(path.read_text())}
-    output = {"output/terminal.py", "output/show.py", "output/follow.py"}
-    commands = ("checkpoints", "live", "files")
+    output = {"show.py", "follow.py"}
+    commands = ("live", "files")
     assert found == {"demo.py", *output, *(f"commands/{name}.py" for name in commands)}
 
 

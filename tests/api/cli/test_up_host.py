@@ -10,12 +10,12 @@ import pytest
 from typer.testing import CliRunner
 
 from api.cli.commands.server import explain_join_obstacle
-from api.server.tls import CERTIFICATE_FILE, KEY_FILE, ensure_certificate
+from api.server.port_security import CERTIFICATE_FILE, KEY_FILE, ensure_certificate
 from keepstep.cli.main import app
 from keepstep.client.discovery import find_server, store_login
 from keepstep.client.errors import SettingsError
-from orchestrator.cluster.processes.cluster_network import choose_network, resolve_host
 from orchestrator.cluster.processes.cluster_record import ClusterRecord, load_cluster, save_cluster
+from orchestrator.cluster.processes.embedded_cluster import choose_network, resolve_host
 from orchestrator.saved_options import ClusterNetwork, forget_host, save_network
 from orchestrator.settings import load_server_settings
 from workers.system.ray_tls import list_local_hosts

@@ -14,8 +14,7 @@ from typing import Any
 
 import pytest
 
-from keepstep.client.submission.bundle import pack_survey
-from keepstep.client.submission.file_selection import survey_folder
+from keepstep.client.submission.bundle import pack_survey, survey_folder
 from keepstep.client.submission.git_commit import COMMIT_RECORD
 from orchestrator.storage.files import JobFileReader
 from tests.api.cli.calls import job_file, keepstep

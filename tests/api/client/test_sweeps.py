@@ -22,7 +22,7 @@ from tests.api.conftest import Running
 from tests.simulation.clock import Dice, SimClock
 from tests.simulation.cluster import SimCluster
 from workers.metrics.history import SegmentStore
-from workers.metrics.series import build_series
+from workers.metrics.segment import build_series
 
 TUNE = {"name": "tune", "command": ["train", "900"], "sweep": {"parameters": {"X": [5, 6, 7, 8]}, "max_parallel": 2}}
 LABEL = ("--label", "sweep=tune")

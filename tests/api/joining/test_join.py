@@ -16,21 +16,21 @@ import httpx
 import psutil
 import pytest
 
-from api.joining import join_client, membership, messages
+from api.joining import join_client, protocol
 from api.joining.gate import JoinGate
-from api.joining.pinned_server import PinnedServer
-from api.joining.tokens import parse_token
-from api.rest import examples
+from api.joining.join_client import PinnedServer
+from api.joining.protocol import parse_token
+from api.rest import openapi
 from api.server.app import create_app
+from api.server.port_security import ensure_certificate
 from api.server.serve import _tls_options
-from api.server.tls import ensure_certificate
 from keepstep.client.errors import SettingsError
 from orchestrator.cluster.processes.cluster_record import ClusterRecord
 from orchestrator.cluster.processes.ray_node import MachineOptions
 from orchestrator.errors import RefusedError
 from orchestrator.nodes.model.node import Node, NodeState
 from orchestrator.settings import load_server_settings
-from orchestrator.storage.location_check import MARKERS_FOLDER
+from orchestrator.storage.checks import MARKERS_FOLDER
 from tests.api.cli.calls import keepstep
 from tests.api.conftest import TOKEN, NoCluster, Running, serving_at
 
@@ -94,13 +94,13 @@ def site(server: Running, tmp_path: Path) -> Iterator[Site]:
 
 
 def test_one_token_admits_many_machines_without_a_proxy(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
-    invitation = site.admin.post("/api/v1/join-tokens", json=examples.BODIES["InvitationRequest"]).json()
+    invitation = site.admin.post("/api/v1/join-tokens", json=openapi.BODIES["InvitationRequest"]).json()
     assert invitation["command"] == f"keepstep join {site.url} --token {invitation['token']}"
     monkeypatch.setenv("https_proxy", "http://127.0.0.1:1")
     for machine in (MachineOptions(gpus=0, name="rebooted", labels={"rack": "1"}), MachineOptions("127.0.0.4", gpus=0, name="new")):
         member = join_client.request_membership(site.url, invitation["token"], machine)
-        membership.save_membership(site.folder, member)
-        assert (membership.load_membership(site.folder).machine, member.ray_token) == (machine, RAY_TOKEN)
+        join_client.save_membership(site.folder, member)
+        assert (join_client.load_membership(site.folder).machine, member.ray_token) == (machine, RAY_TOKEN)
     assert (site.folder / "membership.json").stat().st_mode & 0o077 == 0
     assert site.audit("NodeJoin") == [(name, 200, "passed all checks") for name in ("new", "rebooted")]
     assert os.listdir(Path(member.storage, MARKERS_FOLDER)) == []
@@ -112,9 +112,9 @@ def test_a_join_token_only_joins_and_ends_with_its_admin(site: Site) -> None:
 
     ann = site.admin.post("/api/v1/users", json={"name": "ann", "role": "admin"}).json()
     token = post("/api/v1/join-tokens", ann["token"]).json()["token"]
-    assert post(messages.FACTS, token).status_code == 200
+    assert post(protocol.FACTS, token).status_code == 200
     assert {post(f"/api/v1/{path}", token).status_code for path in ("join-tokens", "jobs", "tokens", "login-links")} == {401}
-    assert {post(path, other).status_code for path in messages.PATHS for other in (TOKEN, "x")} == {401}
+    assert {post(path, other).status_code for path in protocol.PATHS for other in (TOKEN, "x")} == {401}
     site.admin.delete(f"/api/v1/tokens/{ann['token_id']}").raise_for_status()
     assert "has ended with the rights of the admin" in site.refusal(token)
 
@@ -154,8 +154,8 @@ def test_the_server_connects_only_to_its_caller(site: Site) -> None:
     server = PinnedServer(site.url, site.token)
     with socket.create_server(("127.0.0.9", 0)) as other:
         for address, text in (("127.0.0.9", "without NAT"), ("127.0.0.1", "the server cannot connect to port")):
-            request = messages.JoinRequest(name="new", address=address, ports=[other.getsockname()[1]], failed_checks=[])
-            verdict = server.post(messages.JOIN, request, messages.JoinVerdict)
+            request = protocol.JoinRequest(name="new", address=address, ports=[other.getsockname()[1]], failed_checks=[])
+            verdict = server.post(protocol.JOIN, request, protocol.JoinVerdict)
             assert (verdict.ray_token, text in verdict.problems[0]) == (None, True)
         other.setblocking(False)
         with pytest.raises(BlockingIOError):
@@ -171,7 +171,7 @@ def test_only_an_open_cluster_with_tls_admits_machines(server: Running, tmp_path
     for text, settings in cases.items():
         with pytest.raises(RefusedError, match=text):
             JoinGate(load_server_settings(tmp_path, **settings), server.control, "", lambda: None).invite()
-    assert server.http.post(messages.JOIN).json()["code"] == "cannot_join"
+    assert server.http.post(protocol.JOIN).json()["code"] == "cannot_join"
     assert "keepstep up --host ADDRESS" in keepstep("node", "add").stderr
 
 
@@ -180,8 +180,8 @@ def test_a_member_waits_without_server_or_secrets_and_runs_once(tmp_path: Path) 
     words = ["join", "--state-dir", str(tmp_path)]
     assert "has not joined a cluster" in keepstep(*words).stderr
     assert "URL: is missing" in keepstep(*words, "--cpus", "1").stderr
-    membership.save_membership(
-        tmp_path, membership.StoredMembership(head="127.0.0.1:1", ray_token=RAY_TOKEN, storage="", machine=MachineOptions())
+    join_client.save_membership(
+        tmp_path, join_client.StoredMembership(head="127.0.0.1:1", ray_token=RAY_TOKEN, storage="", machine=MachineOptions())
     )
     secrets = dict.fromkeys(("KEEPSTEP_JOIN_TOKEN", "KEEPSTEP_TOKEN", "KEEPSTEP_SECRETS_KEY", "KEEPSTEP_DATABASE_URL"), "secret")
     command = [sys.executable, "-m", "keepstep.cli.main", *words]
@@ -197,10 +197,10 @@ def test_a_member_waits_without_server_or_secrets_and_runs_once(tmp_path: Path) 
 
 
 def test_a_machine_does_not_continue_as_another_one_that_shares_its_home(tmp_path: Path) -> None:
-    own = membership.StoredMembership(head="127.0.0.1:1", ray_token=RAY_TOKEN, storage="", machine=MachineOptions())
+    own = join_client.StoredMembership(head="127.0.0.1:1", ray_token=RAY_TOKEN, storage="", machine=MachineOptions())
     for changed in ("host_name", "machine_id"):
-        membership.save_membership(tmp_path, own.model_copy(update={changed: "new"}))
-        assert membership.load_membership(tmp_path).head == own.head
-    membership.save_membership(tmp_path, own.model_copy(update={"host_name": "gpu-7", "machine_id": "other"}))
+        join_client.save_membership(tmp_path, own.model_copy(update={changed: "new"}))
+        assert join_client.load_membership(tmp_path).head == own.head
+    join_client.save_membership(tmp_path, own.model_copy(update={"host_name": "gpu-7", "machine_id": "other"}))
     with pytest.raises(SettingsError, match="belongs to the machine gpu-7"):
-        membership.load_membership(tmp_path)
+        join_client.load_membership(tmp_path)

@@ -8,8 +8,8 @@ from typing import Any
 import numpy as np
 
 from keepstep.protocol.report import RankPhase, Source, StepTimes
-from orchestrator.costs.model.periods import HOUR, HardwareShare, LedgerPeriod, extend_periods, scale_buckets
-from orchestrator.costs.rules.idle_gpus import GpuSeconds
+from orchestrator.costs.model import HOUR, HardwareShare, LedgerPeriod, extend_periods, scale_buckets
+from orchestrator.costs.rules.booking import GpuSeconds
 from orchestrator.jobs.model.actions import JobUpdate
 from orchestrator.jobs.model.entities import Job, JobEvent
 from orchestrator.jobs.model.pace import JobPace, ProgressTotals
@@ -20,7 +20,7 @@ from tests.orchestrator import make
 from workers.contract.messages import CheckpointRecord, FailureClass, FollowUp, Incident, Outcome, RankReport, RankState
 from workers.contract.timesheet import Bucket
 from workers.metrics.history import SegmentStore
-from workers.metrics.series import build_series
+from workers.metrics.segment import build_series
 
 STEPS, LENGTH_S, GPUS = 1000, 3600, 100  # of each attempt
 SHARES = {Bucket.PRODUCTIVE: 0.72, Bucket.COMMUNICATION: 0.1, Bucket.DATA_WAIT: 0.14, Bucket.RECOVERY: 0.03, Bucket.STARTUP: 0.01}

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 from playwright.sync_api import Page, expect
 
-from orchestrator.accounts.model.permissions import AuditRecord
+from orchestrator.accounts.model import AuditRecord
 from orchestrator.jobs.model.states import JobState
 from orchestrator.nodes.rules.plan import NodePlan, NodePlanInput, plan_nodes
 from tests.api.conftest import TOKEN, Running

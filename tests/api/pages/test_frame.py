@@ -11,7 +11,7 @@ import pytest
 from fastapi import APIRouter, Request, Response
 from playwright.sync_api import Page, expect
 
-from api.http import security_headers
+from api.http import headers
 from api.pages import app, rendering
 from keepstep import Client
 from orchestrator.errors import NotFoundError, Unavailable
@@ -82,7 +82,7 @@ def test_errors_are_safe_pages(visitor: Visitor, stranger: Visitor, sample: Samp
 
 def test_only_static_files_are_cached(visitor: Visitor, stranger: Visitor) -> None:
     for answer in (visitor.get(PATH), visitor.poll(PATH), visitor.get("/api/v1/jobs"), stranger.get("/")):
-        assert {name: answer.headers[name] for name in security_headers.HEADERS} == security_headers.HEADERS
+        assert {name: answer.headers[name] for name in headers.HEADERS} == headers.HEADERS
     urls = re.findall(r'"(/static/.*?)"', stranger.get("/login").text)
     assert urls
     for url in urls:

@@ -6,11 +6,10 @@ import re
 
 import pytest
 
-from api.pages.views import job_actions
-from keepstep.schemas.drills import FAULTS
+from api.pages.views import job_forms
+from keepstep.schemas.jobs import FAULTS
 from orchestrator.jobs.model.entities import Job
-from orchestrator.jobs.model.states import JobState
-from orchestrator.jobs.model.stops import Stop, StopCause
+from orchestrator.jobs.model.states import JobState, Stop, StopCause
 from orchestrator.jobs.spec.job_spec import JobSpec
 from tests.api.awkward_texts import HOSTILE
 from tests.api.conftest import NoCluster, Running
@@ -30,11 +29,11 @@ from tests.api.server_state import change_job
 )
 def test_a_job_offers_what_its_state_permits(state: JobState, stop: Stop | None, actions: str) -> None:
     spec = JobSpec(name="a", framework="plain", command=("true",))
-    assert job_actions.list_job_actions(Job("job-a", "a", spec, state, "", "", 0.0, stop=stop)) == actions.split()
+    assert job_forms.list_job_actions(Job("job-a", "a", spec, state, "", "", 0.0, stop=stop)) == actions.split()
 
 
 def test_every_fault_has_a_description() -> None:
-    assert tuple(job_actions.FAULTS) == FAULTS
+    assert tuple(job_forms.FAULTS) == FAULTS
 
 
 def test_confirmations_say_what_is_lost(server: Running, visitor: Visitor) -> None:

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from api.pages.views import incidents, performance
-from api.rest.serializers.jobs import serialize_incident, serialize_rank
+from api.rest.serializers import serialize_incident, serialize_rank
 from keepstep.protocol.report import RankPhase, Source
 from tests.api.pages.histories import incident, rank
 from workers.contract.messages import FailureClass, FollowUp

@@ -8,8 +8,7 @@ from contextvars import copy_context
 import pytest
 from playwright.sync_api import expect
 
-from api.pages.formats import DAY, when
-from api.pages.time_zone import ZONE, parse_zone_cookie
+from api.pages.formats import DAY, ZONE, parse_zone_cookie, when
 from tests.api.conftest import Running
 from tests.api.pages.conftest import Visitor
 from tests.browser import browser

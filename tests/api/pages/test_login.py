@@ -11,9 +11,9 @@ import pytest
 
 from api.pages.app import ROUTERS
 from api.pages.routes.login import LOGIN_LIMIT, choose_redirect_path
-from api.security import auth, credentials, sessions
+from api.security import auth, credentials
 from keepstep import Client
-from orchestrator.accounts.store.users import KEEP_TICKETS_S
+from orchestrator.accounts.store import KEEP_TICKETS_S
 from tests.api.cli.calls import keepstep
 from tests.api.conftest import TOKEN, NoCluster, Running, serving
 from tests.api.pages.conftest import Visitor
@@ -78,10 +78,10 @@ def test_every_kind_of_guess_is_refused_and_delayed(server: Running, stranger: V
 
 def test_links_and_sessions_expire(server: Running, visitor: Visitor, stranger: Visitor, monkeypatch: pytest.MonkeyPatch) -> None:
     link, now = Client().login_link(), server.control.clock.now()
-    monkeypatch.setattr(server.control.clock, "now", lambda: now + sessions.LINK_S + 1)
+    monkeypatch.setattr(server.control.clock, "now", lambda: now + credentials.LINK_S + 1)
     assert (stranger.get(link).status_code, visitor.get(API).status_code) == (403, 200)
     assert visitor.post("/api/v1/login-links").json()["code"] == "token_required"
-    monkeypatch.setattr(server.control.clock, "now", lambda: now + sessions.SESSION_S + 1)
+    monkeypatch.setattr(server.control.clock, "now", lambda: now + credentials.SESSION_S + 1)
     assert visitor.get(API).status_code == 401
 
 
@@ -149,7 +149,7 @@ def test_signing_out_revokes_copies_of_the_cookie(visitor: Visitor, stranger: Vi
     assert [stranger.poll(path).status_code for path in (API, "/jobs", "/login")] == [401, 303, 200]
     stranger.sign_in()
     assert stranger.get(API).status_code == 200
-    assert KEEP_TICKETS_S > sessions.SESSION_S
+    assert KEEP_TICKETS_S > credentials.SESSION_S
 
 
 def test_a_sign_out_holds_during_an_outage(server: Running, visitor: Visitor) -> None:

@@ -7,8 +7,7 @@ from dataclasses import replace
 
 import pytest
 
-from orchestrator.costs.model.cost_limits import CostLimit
-from orchestrator.costs.model.periods import HOUR, AttemptMeter, HardwareShare, LedgerPeriod
+from orchestrator.costs.model import HOUR, AttemptMeter, CostLimit, HardwareShare, LedgerPeriod
 from orchestrator.costs.rules.prices import Price
 from orchestrator.jobs.model.actions import JobUpdate
 from orchestrator.jobs.model.entities import JobEvent

@@ -23,8 +23,8 @@ from schemathesis.specs.openapi.checks import (
     status_code_conformance,
 )
 
-from api.rest.routes import health
-from keepstep.snapshot.formats.checkpoint_format import FOLDER, MANIFEST, folder_name
+from api.rest.routes import monitoring
+from keepstep.snapshot.checkpoint_format import FOLDER, MANIFEST, folder_name
 from orchestrator.jobs.model.actions import JobUpdate
 from orchestrator.jobs.model.entities import Attempt, JobEvent
 from orchestrator.jobs.model.states import AttemptState, JobState
@@ -57,7 +57,7 @@ def cluster() -> SimCluster:
 @pytest.fixture
 def ready(server: Running, monkeypatch: pytest.MonkeyPatch) -> Running:
     """Its loop has made a pass, the only one: jobs stay as they are filled in."""
-    monkeypatch.setattr(health, "MAX_PASS_AGE_S", math.inf)
+    monkeypatch.setattr(monitoring, "MAX_PASS_AGE_S", math.inf)
     server.control.reconciler.once()
     return server
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from keepstep.client import Client
-from keepstep.protocol.protection import ProtectionLevel, ProtectionReport
+from keepstep.protocol.report import ProtectionLevel, ProtectionReport
 from orchestrator.jobs.model.states import JobState
 from tests.api.cli.calls import keepstep
 from tests.api.conftest import Running

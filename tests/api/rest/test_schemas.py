@@ -11,9 +11,8 @@ import pytest
 from pydantic import TypeAdapter
 from typing_extensions import is_typeddict
 
-from api.rest.serializers import jobs
-from api.rest.serializers.fields import copy_fields
-from api.rest.serializers.nodes import MAX_HISTORY_EVENTS
+from api.rest import serializers
+from api.rest.serializers import MAX_HISTORY_EVENTS, copy_fields
 from keepstep import schemas as answers
 from keepstep.schemas.formats import Time
 from orchestrator.jobs.model.states import JobState
@@ -30,12 +29,12 @@ def serialize_full_values() -> list[tuple[type, Any]]:
     assert update.attempt
     training = replace(update.job, state=JobState.RUNNING, unreachable_since=None)
     return [
-        (answers.Job, jobs.serialize_job(training, [], "/folder", values.T0)),
-        (answers.Event, jobs.serialize_event(update.events[0])),
-        (answers.Attempt, jobs.serialize_attempt(update.attempt)),
-        (answers.Rank, jobs.serialize_rank(values.rank(0))),
-        (answers.Incident, jobs.serialize_incident(update.incidents[0], [], 1.5)),
-        (answers.Checkpoint, jobs.serialize_checkpoint(values.known(training, 7, verified_at=values.T0))),
+        (answers.Job, serializers.serialize_job(training, [], "/folder", values.T0)),
+        (answers.Event, serializers.serialize_event(update.events[0])),
+        (answers.Attempt, serializers.serialize_attempt(update.attempt)),
+        (answers.Rank, serializers.serialize_rank(values.rank(0))),
+        (answers.Incident, serializers.serialize_incident(update.incidents[0], [], 1.5)),
+        (answers.Checkpoint, serializers.serialize_checkpoint(values.known(training, 7, verified_at=values.T0))),
     ]
 
 
@@ -71,7 +70,7 @@ def test_a_copied_field_has_the_same_type_on_both_sides(monkeypatch: pytest.Monk
                 mismatches.append((shape.__name__, name, strange))
         return copy_fields(shape, source, **derived)
 
-    monkeypatch.setattr(jobs, "copy_fields", compare_and_copy)
+    monkeypatch.setattr(serializers, "copy_fields", compare_and_copy)
     serialize_full_values()
     assert mismatches == []
 

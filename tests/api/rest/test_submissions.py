@@ -16,12 +16,12 @@ import httpx
 import pytest
 
 from orchestrator.jobs.model.states import JobState
-from orchestrator.storage import code_archives
+from orchestrator.storage import bundles
 from tests.api.archives import zip_of, zipped
 from tests.api.cli.calls import keepstep
 from tests.api.conftest import Running
 from tests.api.server_state import change_job
-from workers.preparation.bundle import unpack_bundle
+from workers.preparation.working_dir import unpack_bundle
 
 JOBS = "/api/v1/jobs"
 SPEC = "name: a\nframework: plain\ncommand: [python, train.py, 0.10]\n"
@@ -84,7 +84,7 @@ def test_names_survive_a_zip_that_does_not_state_their_encoding(server: Running,
 
 @pytest.mark.slow
 def test_hostile_archives_are_refused(server: Running, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(code_archives, "MAX_ENTRIES", 3)
+    monkeypatch.setattr(bundles, "MAX_ENTRIES", 3)
     for code, says in [
         (tar_gz(header("../x")), "not a path inside"),
         (tar_gz(header("/etc/x")), "not a path inside"),

@@ -21,7 +21,7 @@ from tests.api.server_state import job as job  # a fixture
 from workers.checkpoint.catalog import stage_checkpoint
 from workers.contract.agent_messages import RestoreRejection
 from workers.contract.messages import CheckpointRecord
-from workers.files.index import DATA, FileVersion, MirrorIndex, files_folder
+from workers.files.mirror import DATA, FileVersion, MirrorIndex, files_folder
 from workers.storage.folders import Untrusted, open_folder
 
 ARRAYS = "shared-0.safetensors"

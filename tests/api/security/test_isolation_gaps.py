@@ -10,9 +10,8 @@ import pytest
 from typer.testing import CliRunner
 
 from keepstep.cli.main import app
-from orchestrator.accounts.model.permissions import UserRecord, UserRole
-from orchestrator.accounts.model.projects import Project
-from orchestrator.accounts.rules.isolation import IsolationSupport, isolation_gaps
+from orchestrator.accounts.model import Project, UserRecord, UserRole
+from orchestrator.accounts.rules import IsolationSupport, isolation_gaps
 from orchestrator.storage import access
 from tests.api.conftest import TOKEN
 from tests.api.security.conftest import Team

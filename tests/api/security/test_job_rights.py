@@ -13,7 +13,7 @@ from pathlib import Path
 import httpx
 import pytest
 
-from orchestrator.accounts.model.projects import Project
+from orchestrator.accounts.model import Project
 from orchestrator.jobs.model.states import JobState
 from tests.api.security.conftest import Team
 from tests.api.server_state import change_job, store_checkpoints

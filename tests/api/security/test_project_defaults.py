@@ -9,7 +9,7 @@ from typing import Any
 import httpx
 import pytest
 
-from api.pages.views import spec_form
+from api.pages.views import job_forms
 from tests.api.cli.calls import job_file, keepstep
 from tests.api.conftest import Running
 from tests.api.security.conftest import Team
@@ -84,7 +84,7 @@ def test_a_conflict_with_a_default_names_the_project(server: Running) -> None:
 def test_a_retry_gets_no_later_default(server: Running) -> None:
     parent = server.control.services.jobs.job(server.submit()["id"]).spec
     set_project(server, defaults=DEFAULTS)
-    assert spec_form.parse_spec(server.control.services, spec_form.format_spec(parent), "", parent).priority == 50
+    assert job_forms.parse_spec(server.control.services, job_forms.format_spec(parent), "", parent).priority == 50
 
 
 def test_a_secret_is_stored_encrypted_and_never_shown(server: Running, team: Team) -> None:

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from keepstep.client.errors import SettingsError
-from orchestrator.accounts.rules.isolation import IsolationSupport
+from orchestrator.accounts.rules import IsolationSupport
 from orchestrator.accounts.service import project_users
 from orchestrator.accounts.service.project_users import ProjectUsers
 from orchestrator.jobs.model.entities import Job, JobEvent

@@ -17,8 +17,8 @@ from orchestrator.database.statements import insert_job
 from orchestrator.database.tables import EVENTS
 from orchestrator.jobs.model.references import list_named_references, list_paths
 from orchestrator.jobs.model.states import JobState
+from orchestrator.jobs.service.deletion import RetentionLoop
 from orchestrator.jobs.service.references import DataReferences
-from orchestrator.jobs.service.retention import RetentionLoop
 from orchestrator.jobs.service.submission import new_job_id
 from tests.api.conftest import Running
 from tests.api.security.conftest import Team

@@ -5,8 +5,8 @@ from __future__ import annotations
 import httpx
 import pytest
 
-from orchestrator.notifications.rules.messages import Notification
-from orchestrator.notifications.service import senders
+from orchestrator.notifications import service
+from orchestrator.notifications.rules import Notification
 from tests.api.conftest import Running
 from tests.api.monitoring import receiving
 from tests.api.security.conftest import Team
@@ -17,8 +17,8 @@ from tests.api.security.conftest import Team
 def test_a_receiver_cannot_redirect_the_server(url: str) -> None:
     with receiving() as receiver:
         receiver.status = 307
-        with pytest.raises(senders.DeliveryError):
-            senders.send_message([Notification(1.0, "JobFailed", "it failed")], url.format(f"127.0.0.1:{receiver.server_port}"))
+        with pytest.raises(service.DeliveryError):
+            service.send_message([Notification(1.0, "JobFailed", "it failed")], url.format(f"127.0.0.1:{receiver.server_port}"))
         assert len(receiver.requests) == 1
 
 

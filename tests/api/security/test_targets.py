@@ -23,9 +23,8 @@ from keepstep.client import ApiError
 from orchestrator.database.vault import FernetVault
 from orchestrator.jobs.model.states import JobState
 from orchestrator.jobs.rules.lifecycle.decision import JobDecision
-from orchestrator.notifications.service import targets
-from orchestrator.notifications.service.dispatcher import NotificationDispatcher
-from orchestrator.notifications.service.targets import TargetService
+from orchestrator.notifications import service
+from orchestrator.notifications.service import NotificationDispatcher, TargetService
 from tests.api.cli.calls import keepstep
 from tests.api.conftest import Running
 from tests.api.monitoring import Receiver, receiving
@@ -146,7 +145,7 @@ def test_a_silent_target_delays_no_other(notifier: Notifier, monkeypatch: pytest
         notifier.fail_job()
         notifier.deliver(60)
         assert (len(notifier.receiver.received), stuck.done()) == (2, False)
-        monkeypatch.setattr(targets, "SEND_S", 0.05)
+        monkeypatch.setattr(service, "SEND_S", 0.05)
         assert Client().test_target("a-silent") == {"sent": False, "error": "the target did not finish its answer within 0.05 s"}
     stuck.result(5)
     assert Client().targets()[0]["last_error"].startswith("the target cannot be reached")

@@ -14,10 +14,10 @@ import pytest
 from fastapi import FastAPI
 
 from api.cli import doctor
-from api.server.port_guard import _bind_guard, guard_port
+from api.server.port_security import _bind_guard, guard_port
 from api.server.serve import _listen, _reserve_port
 from keepstep.client.errors import SettingsError
-from orchestrator.cluster.processes import cluster_processes, cluster_record, embedded_cluster
+from orchestrator.cluster.processes import cluster_record, embedded_cluster
 from orchestrator.settings import ServerSettings, load_server_settings
 from tests.api.conftest import serving_at
 from tests.cluster.conftest import wait_for
@@ -83,7 +83,7 @@ def test_the_port_is_closed_to_jobs_until_their_cluster_ends(settings: ServerSet
                 assert open_to_jobs(settings.port) == set()
                 assert answer_once(listener).startswith(b"HTTP/1.1 404")
             assert open_to_jobs(settings.port) == set()
-        wait_for("one holder", lambda: len(cluster_processes.list_guard_holders(cluster)) == 1, 5)
+        wait_for("one holder", lambda: len(cluster_record.list_guard_holders(cluster)) == 1, 5)
         with pytest.raises(ConnectionRefusedError):
             socket.create_connection((settings.host, settings.port))
         assert doctor._check_port(settings).endswith("is free")

@@ -16,8 +16,8 @@ from sqlalchemy import func, select, update
 from orchestrator.bootstrap import run_control_loops
 from orchestrator.database.tables import EVENTS, JOBS
 from orchestrator.jobs.model.actions import JobUpdate
-from orchestrator.jobs.service import retention
-from orchestrator.jobs.service.retention import RetentionLoop
+from orchestrator.jobs.service import deletion
+from orchestrator.jobs.service.deletion import RetentionLoop
 from orchestrator.jobs.store.sql_store import SqlStore
 from tests.api.archives import zip_of
 from tests.api.conftest import Running
@@ -102,7 +102,7 @@ def test_an_unreadable_job_is_kept_and_blocks_no_other_deletion(stored: StoredJo
 
 
 def test_a_running_server_applies_retention_on_its_own(stored: StoredJobs, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(retention, "INTERVAL_S", 0.01)
+    monkeypatch.setattr(deletion, "INTERVAL_S", 0.01)
     deleted = threading.Event()
 
     class Watched(SqlStore):

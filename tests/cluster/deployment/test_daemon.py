@@ -20,7 +20,7 @@ import pytest
 from keepstep.client.errors import SettingsError
 from orchestrator.cluster import session
 from orchestrator.cluster.connection import RayCluster
-from orchestrator.cluster.processes import cluster_processes, cluster_record, embedded_cluster
+from orchestrator.cluster.processes import cluster_record, embedded_cluster
 from orchestrator.errors import Unavailable
 from orchestrator.nodes.model.node import NodeState
 from tests.cluster.conftest import wait_for
@@ -29,7 +29,7 @@ pytestmark = [pytest.mark.cluster, pytest.mark.exhaustive]
 
 
 def _marked(cluster: cluster_record.ClusterRecord) -> set[psutil.Process]:
-    return cluster_processes.list_cluster_processes(cluster.id)
+    return cluster_record.list_cluster_processes(cluster.id)
 
 
 def _one(cluster: cluster_record.ClusterRecord, *signs: str) -> psutil.Process:

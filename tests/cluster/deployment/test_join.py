@@ -14,7 +14,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from orchestrator.cluster.processes import cluster_processes, embedded_cluster
+from orchestrator.cluster.processes import cluster_record, embedded_cluster
 from tests.cluster.conftest import AS_MODULE, Server, running, wait_for
 from tests.cluster.hosts import run
 
@@ -48,7 +48,7 @@ def on_second(tmp_path: Path) -> Iterator[list[str]]:
 def replace_head(server: Server, output: Path) -> None:
     cluster = embedded_cluster.find_cluster(server.state_dir)
     assert cluster is not None
-    cluster_processes.find_head(cluster)["gcs_server"].kill()
+    cluster_record.find_head(cluster)["gcs_server"].kill()
     wait_for("it has rejoined", lambda: output.read_text().count("has joined") == 2, 120)
     wait_for("the server sees the new cluster", lambda: "reconnected to the Ray" in (server.state_dir / "server.log").read_text())
 

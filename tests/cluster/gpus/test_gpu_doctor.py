@@ -15,7 +15,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from api.cli.gpu_doctor.machine import cluster_has_gpus
+from api.cli.gpu_doctor.command import cluster_has_gpus
 from tests.accelerators.devices import SIMULATED
 from tests.cluster.conftest import KEEPSTEP
 

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 import yaml
 
-from api.rest.examples import BODIES
+from api.rest.openapi import BODIES
 from tests.api.curl_guide import GUIDE, OTHER_CALLS, SETUP, THREE_CALLS
 from tests.cluster.conftest import EXAMPLES, ROUND_STEPS, Job, Server, wait_for
 

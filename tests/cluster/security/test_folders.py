@@ -10,7 +10,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from orchestrator.cluster.processes import cluster_processes, cluster_record
+from orchestrator.cluster.processes import cluster_record
 from tests.cluster.conftest import SCRIPTS, Server, wait_for
 from tests.users import open_to_nobody
 from workers.system.private_files import OTHERS, is_accessible
@@ -28,7 +28,7 @@ def below(root: Path) -> set[Path]:
 def in_use(cluster: cluster_record.ClusterRecord) -> set[Path]:
     """Files, sockets and current folders of its processes in places where all users can write."""
     found = set()
-    for process in cluster_processes.list_cluster_processes(cluster.id):
+    for process in cluster_record.list_cluster_processes(cluster.id):
         with suppress(psutil.Error):
             sockets = [str(one.laddr) for one in process.net_connections("unix")]
             found |= {Path(path) for path in (process.cwd(), *(file.path for file in process.open_files()), *sockets)}

@@ -17,12 +17,12 @@ import psutil
 import pytest
 
 from keepstep.client import Client
-from keepstep.system.cgroups import memory_folder
+from keepstep.system.resource_limits import memory_folder
 from tests.api.old_uploads import write_upload
 from tests.cluster.conftest import KEEPSTEP, SCRIPTS, Job, Server, agent_of, kill, running_for_users, wait_for
 from tests.cluster.forwarding import fetch, forwarding, free_port, serve_files, variables_of
 from tests.users import needs_root
-from workers.system import memory_limits, process_limits
+from workers.system import job_limits
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow, needs_root]
 SECRET = "the-secret-of-project-vision"
@@ -80,13 +80,13 @@ def targets(site: Server, victim: Job) -> dict[str, object]:
         "secrets": [SECRET, OF_ROOT, cluster["token"], (site.state_dir / "token").read_text().strip(), env["KEEPSTEP_STORE_SECRET"]],
         "pids": [rank.pid, rank.ppid(), agent_of(rank.pid).pid, *victim.actors("Coordinator")],
         "store": [env["MASTER_ADDR"], int(env["MASTER_PORT"])],
-        "cgroup": f"{memory_limits.find_parent_cgroup()}/cgroup.procs",
+        "cgroup": f"{job_limits.find_parent_cgroup()}/cgroup.procs",
     }
 
 
 def assert_nothing_left(job: Job) -> None:
     job.assert_nothing_left()
-    assert not [mark for mark in memory_limits.list_job_cgroups() if job.id in mark]
+    assert not [mark for mark in job_limits.list_job_cgroups() if job.id in mark]
 
 
 def test_a_job_recovers_as_its_user_and_a_hostile_one_gets_nothing(site: Server, tmp_path: Path) -> None:
@@ -101,7 +101,7 @@ def test_a_job_recovers_as_its_user_and_a_hostile_one_gets_nothing(site: Server,
     command = [KEEPSTEP, "job", "exec", "--state-dir", str(site.state_dir), victim.id, "--", "id", "-u"]
     assert subprocess.check_output(command, stdin=subprocess.DEVNULL, text=True) == f"{uid}\n"
     assert "ColdStart" not in victim.reasons()
-    if memory_limits.find_cgroup_problem() is None:
+    if job_limits.find_cgroup_problem() is None:
         assert victim.id in str(memory_folder(victim.pid(0)))
 
     upload = write_upload(Path(victim.get()["folder"]).parents[1], {"a.txt": b"uploaded"})
@@ -203,7 +203,7 @@ def test_only_its_project_reaches_a_job_and_only_its_own_ports(site: Server, tmp
 
 
 def test_memory_is_limited(site: Server) -> None:
-    if problem := memory_limits.find_cgroup_problem():
+    if problem := job_limits.find_cgroup_problem():
         pytest.skip(problem)
     job = site.submit(
         {"train.py": "data = b'x' * 2**30"}, project="speech", framework="plain", checkpoint={}, restart={"max_user_errors": 0},
@@ -215,11 +215,11 @@ def test_memory_is_limited(site: Server) -> None:
 
 @pytest.mark.parametrize("ending", ["CANCELLED", pytest.param("FAILED", marks=pytest.mark.exhaustive)])
 def test_a_fork_bomb_stops_at_its_limit_and_the_job_says_so(site: Server, ending: str) -> None:
-    if problem := memory_limits.find_cgroup_problem():
+    if problem := job_limits.find_cgroup_problem():
         pytest.skip(problem)
     env = {"GIVES_UP": "1"} if ending == "FAILED" else {}
     job = site.submit({"train.py": FORK_BOMB}, project="speech", env=env, restart={"max_user_errors": 0}, **SMALL)
-    cgroup = process_limits.find_process_cgroup(memory_folder(job.pid(0)))
+    cgroup = job_limits.find_process_cgroup(memory_folder(job.pid(0)))
     assert int((cgroup / "pids.max").read_text()) > 1000
     (cgroup / "pids.max").write_text(str(int((cgroup / "pids.current").read_text()) + 20))  # to spare this machine
     job.let_finish()

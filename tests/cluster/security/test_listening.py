@@ -15,11 +15,11 @@ import pytest
 from torch.distributed import TCPStore
 
 from keepstep.launcher.store_gate import STORE_HOST
-from orchestrator.cluster.processes import cluster_processes, embedded_cluster
+from orchestrator.cluster.processes import cluster_record, embedded_cluster
 from tests.cluster.conftest import SCRIPTS, Server, agent_of, wait_for
 from tests.cluster.inspecting import LOOPBACK, listening
 from tests.users import needs_root
-from workers.replication.handshake import GREETING, NONCE, PROOF
+from workers.replication.peer_port import GREETING, NONCE, PROOF
 from workers.system.ray_tls import issue_pem
 
 pytestmark = pytest.mark.cluster
@@ -102,7 +102,7 @@ def planting(stores: list[TCPStore], first: int, last: int) -> Iterator[None]:
 def test_the_cluster_holds_the_guards_of_the_servers_port(server: Server) -> None:
     cluster = embedded_cluster.find_cluster(server.state_dir)
     assert cluster is not None
-    assert len(cluster_processes.list_guard_holders(cluster)) == 1
+    assert len(cluster_record.list_guard_holders(cluster)) == 1
 
 
 def greets_like_an_agent(port: int) -> bool:

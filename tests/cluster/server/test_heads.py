@@ -21,7 +21,7 @@ import httpx
 import psutil
 import pytest
 
-from orchestrator.cluster.processes import cluster_processes, embedded_cluster
+from orchestrator.cluster.processes import cluster_record, embedded_cluster
 from tests.cluster.conftest import SCRIPTS, Job, Server, running, wait_for
 
 pytestmark = [pytest.mark.cluster, pytest.mark.exhaustive]
@@ -69,7 +69,7 @@ def assert_truthful(seen: list[tuple[float, dict[str, Any]]], lost_at: float, at
 def kill_head(server: Server) -> float:
     cluster = embedded_cluster.find_cluster(server.state_dir)
     assert cluster is not None
-    head = cluster_processes.find_head(cluster)
+    head = cluster_record.find_head(cluster)
     assert set(head) == {"gcs_server", "raylet"}
     for process in head.values():
         process.kill()

@@ -12,7 +12,7 @@ import httpx
 import psutil
 import pytest
 
-from orchestrator.cluster.processes import cluster_processes, embedded_cluster
+from orchestrator.cluster.processes import cluster_record, embedded_cluster
 from tests.cluster.conftest import Job, Server, kill, running, wait_for
 from tests.machine_speed import stretch_by_load
 from tests.orchestrator.database.postgres import PostgresServer
@@ -134,7 +134,7 @@ def test_a_job_trains_while_rays_control_service_stands_still_and_recovers_after
     job.wait_step(10)
     victim, cluster = job.pid(1), embedded_cluster.find_cluster(own_server.state_dir)
     assert cluster is not None
-    service = cluster_processes.find_head(cluster)["gcs_server"]
+    service = cluster_record.find_head(cluster)["gcs_server"]
     service.suspend()
     still_since = time.time()
     try:

@@ -10,9 +10,8 @@ from pathlib import Path
 import pytest
 
 from keepstep.client import BadInput
-from keepstep.client.submission.bundle import PackedBundle, check_bundle_limits, pack_survey
-from keepstep.client.submission.file_selection import survey_folder
-from orchestrator.storage.code_archives import check_bundle
+from keepstep.client.submission.bundle import PackedBundle, check_bundle_limits, pack_survey, survey_folder
+from orchestrator.storage.bundles import check_bundle
 from workers.preparation.working_dir import prepare_working_dir
 
 

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from keepstep.client import BadInput
-from keepstep.client.submission.file_selection import survey_folder
+from keepstep.client.submission.bundle import survey_folder
 
 
 def git(folder: Path, *words: str) -> None:

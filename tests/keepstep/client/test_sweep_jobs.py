@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from keepstep.client import BadInput
-from keepstep.client.submission.sweep_jobs import expand_sweep
+from keepstep.client.submission.sweeps import expand_sweep
 
 X = {"parameters": {"X": [1, 2]}}
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from keepstep.common.network.agreement import LAG_STEPS, LocalStore, RankAgreement
+from keepstep.common.agreement import LAG_STEPS, LocalStore, RankAgreement
 
 
 def test_ranks_stop_after_the_same_step() -> None:
@@ -64,7 +64,7 @@ def test_ranks_agree_on_a_stop_after_an_error_of_the_store(monkeypatch: pytest.M
                 raise errors.pop()
             return super().compare_set(key, expected, desired)
 
-    monkeypatch.setattr("keepstep.common.network.agreement.RETRY_S", 0)
+    monkeypatch.setattr("keepstep.common.agreement.RETRY_S", 0)
     rank = RankAgreement(Flaky(), 0, 2)
     for step in (10, 11, 12):
         rank.agree_on_stop(step, 0.5)

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from keepstep.common.save_intervals import FailureRisk, SaveCost, choose_checkpoint_interval, choose_interval
-from keepstep.snapshot.writing.interval import SnapshotInterval
+from keepstep.common.save_intervals import FailureRisk, SaveCost, SnapshotInterval, choose_checkpoint_interval, choose_interval
 
 HOUR, MONTH = 3600.0, 30 * 86_400.0
 YOUNG, OLD = FailureRisk(nodes=1, quiet_s=30.0), FailureRisk(nodes=1, quiet_s=MONTH)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from keepstep.common.validation.secret_detection import find_secrets, has_url_secret
+from keepstep.common.secrets import find_secrets, has_url_secret
 from tests.machine_speed import limit_cpu_time
 
 

@@ -11,10 +11,9 @@ from collections.abc import Iterator
 
 import pytest
 
-from keepstep.common.network import store
-from keepstep.common.network.agreement import RankAgreement
-from keepstep.common.network.listener_guard import listen_only_at
-from keepstep.common.network.store import RemoteStore, ServedStore
+from keepstep.common import agreement
+from keepstep.common.agreement import RankAgreement, RemoteStore, ServedStore
+from keepstep.common.untrusted_peers import listen_only_at
 
 
 @pytest.fixture
@@ -26,7 +25,7 @@ def served() -> Iterator[ServedStore]:
 
 
 def test_ranks_follow_rank_0_whatever_an_untrusted_peer_sends(served: ServedStore, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(store, "ANSWER_S", 60)
+    monkeypatch.setattr(agreement, "ANSWER_S", 60)
     address = served.listener.getsockname()
     first, second = RankAgreement(served, 0, 2, "secret"), RankAgreement(RemoteStore(address), 1, 2, "secret")
     assert second.interval(8) is None
@@ -40,7 +39,7 @@ def test_ranks_follow_rank_0_whatever_an_untrusted_peer_sends(served: ServedStor
 
 
 def test_a_silent_rank_0_is_not_asked_at_every_step(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(store, "ANSWER_S", 0.01)
+    monkeypatch.setattr(agreement, "ANSWER_S", 0.01)
     with socket.create_server(("127.0.0.1", 0)) as silent:
         remote = RemoteStore(silent.getsockname())
         assert [remote.compare_set("key", "-", "-") for _ in range(3)] == [b"-"] * 3
@@ -59,7 +58,7 @@ def test_only_the_named_port_of_a_local_job_is_tied_to_loopback(host: str, inter
 
 KNOCK_AT_EACH_ADDRESS = """
 import socket, subprocess, sys
-from keepstep.common.network.listener_guard import listen_only_at
+from keepstep.common.untrusted_peers import listen_only_at
 
 addresses = ["10.0.0.1", "203.0.113.1", "fd00::1", "2001:db8::1"]
 subprocess.check_call(["ip", "link", "set", "lo", "up"])

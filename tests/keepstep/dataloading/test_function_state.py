@@ -7,7 +7,7 @@ from types import ModuleType
 
 import pytest
 
-from keepstep.dataloading.function_state import MAX_BYTES, digest_reachable_state
+from keepstep.dataloading.seek_checks import MAX_BYTES, digest_reachable_state
 
 IMPORTS = "import abc, dataclasses, functools, logging, random, re, sqlite3, numpy, torch\n"
 REMEMBERING = [

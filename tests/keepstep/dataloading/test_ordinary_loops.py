@@ -12,7 +12,7 @@ from torchdata.stateful_dataloader import StatefulDataLoader
 
 from keepstep.data import Batches, set_prefetch_depth
 from keepstep.run.api import Run
-from keepstep.snapshot.formats.slots import pinned_steps
+from keepstep.snapshot.slots import pinned_steps
 from tests.keepstep.dataloading.prefetchers import delayed, threaded
 from tests.keepstep.local_runs import newest_step, note_texts, plain_run, resumed_run
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 import torch
 
-from keepstep.dataloading.checksums import update_checksum
+from keepstep.dataloading.seek_checks import update_checksum
 
 
 @pytest.mark.filterwarnings("ignore:The PyTorch API of nested tensors")

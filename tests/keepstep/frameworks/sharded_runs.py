@@ -13,7 +13,7 @@ from safetensors.torch import load_file
 import keepstep
 from keepstep.protocol.notes import read_notes
 from keepstep.protocol.verification import read_sketches
-from keepstep.snapshot.formats.slots import list_snapshots
+from keepstep.snapshot.slots import list_snapshots
 from tests.keepstep.frameworks.exact_resume import newest_complete_step, step_lines
 from tests.keepstep.local_runs import assert_verified, store_checkpoint
 from tests.keepstep.warm import Warm

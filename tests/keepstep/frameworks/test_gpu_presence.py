@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from keepstep.run.reporting.errors import read_error
+from keepstep.run.errors import read_error
 from orchestrator.jobs.spec.job_spec import JobSpec
 from tests.accelerators.devices import PROGRAMS
 from tests.accelerators.gpu_jobs import GIVEN_TWO, build_driver, ends_of

@@ -9,7 +9,7 @@ import sys
 import pytest
 
 from keepstep.common.arguments import RESUME_VARIABLE, stable_words
-from keepstep.integrations.trackers.identity import stable_name
+from keepstep.integrations.trackers import stable_name
 
 
 @pytest.mark.parametrize(
@@ -33,7 +33,7 @@ def test_names_count_without_times_and_hosts(before: str, after: str, same: bool
 
 def test_the_arguments_of_a_resume_open_no_new_run() -> None:
     def find_key(*arguments: str, added: str = "[]") -> bytes:
-        program = "from keepstep.integrations.trackers.identity import next_run_key; print(next_run_key())"
+        program = "from keepstep.integrations.trackers import next_run_key; print(next_run_key())"
         env = os.environ | {"KEEPSTEP_JOB_ID": "job-a", RESUME_VARIABLE: added}
         return subprocess.check_output([sys.executable, "-c", program, *arguments], env=env)
 

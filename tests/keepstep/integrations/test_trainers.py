@@ -10,7 +10,7 @@ import pytest
 
 from keepstep.protocol.notes import read_notes
 from keepstep.protocol.status_page import StatusPage
-from keepstep.snapshot.formats.slots import pinned_steps
+from keepstep.snapshot.slots import pinned_steps
 from tests.keepstep.frameworks.exact_resume import step_lines
 from tests.keepstep.local_runs import store_checkpoint
 from tests.keepstep.warm import Warm

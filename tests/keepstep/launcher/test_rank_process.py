@@ -11,7 +11,7 @@ import pytest
 
 from keepstep.launcher.command.program import parse_python
 from keepstep.protocol.status_page import StatusPage
-from keepstep.run.reporting.errors import TRACEBACK_BYTES
+from keepstep.run.errors import TRACEBACK_BYTES
 from tests.keepstep.launcher.launcher_process import Launched
 
 

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from keepstep.launcher.standby import prefault_pages, wait_for_order
+from keepstep.launcher.rank_process import prefault_pages, wait_for_order
 from keepstep.protocol.node_files import NodeFiles
 from keepstep.protocol.status_page import StatusPage
 
@@ -70,8 +70,8 @@ def test_a_standby_prepares_once_the_rank_trains_and_only_with_room(
     memory: mmap.mmap, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, step: int, limit_s: float, free_kb: int, prepares: bool
 ) -> None:
     (meminfo := tmp_path / "meminfo").write_text(f"MemAvailable: {free_kb} kB")
-    monkeypatch.setattr("keepstep.system.free_memory.MEMINFO", meminfo)
-    monkeypatch.setattr("keepstep.launcher.standby.FIRST_STEP_S", limit_s)
+    monkeypatch.setattr("keepstep.system.resource_limits.MEMINFO", meminfo)
+    monkeypatch.setattr("keepstep.launcher.rank_process.FIRST_STEP_S", limit_s)
     StatusPage.create(NodeFiles(tmp_path).status_page(3), 0, 0).finish_step(step, 1.0)
 
     def stand_by() -> int:

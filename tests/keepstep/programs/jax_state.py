@@ -14,8 +14,7 @@ from flax.core import FrozenDict
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
 from keepstep.frameworks.jax.adapter import JaxAdapter
-from keepstep.frameworks.jax.compilation_cache import CompilationCache
-from keepstep.frameworks.jax.distributed import choose_rank_gpus, install_hooks, join_ranks
+from keepstep.frameworks.jax.distributed import CompilationCache, choose_rank_gpus, install_hooks, join_ranks
 from keepstep.state.rank_local import RankLocalState
 from keepstep.state.tree import StateError, flatten_tree, unflatten_tree
 

@@ -21,7 +21,7 @@ from keepstep.protocol.notes import read_notes
 from keepstep.protocol.rank_config import read_environment
 from keepstep.protocol.status_page import StatusPage
 from keepstep.run.api import Run
-from keepstep.snapshot.formats.slots import list_snapshots
+from keepstep.snapshot.slots import list_snapshots
 from keepstep.state.tree import StateError
 
 GUIDE = Path(__file__).parents[3] / "docs" / "tutorial/tensorflow.md"

@@ -18,8 +18,8 @@ from torch.distributed.fsdp import fully_shard
 from torch.distributed.optim import ZeroRedundancyOptimizer
 
 import keepstep
-from keepstep.snapshot.formats.slots import iter_headers, open_slot
-from keepstep.snapshot.writing.draft import SnapshotDraft
+from keepstep.snapshot.slots import iter_headers, open_slot
+from keepstep.snapshot.writing.slot_file import SnapshotDraft
 from keepstep.state.arrays import local_shard
 
 STEPS, HOLD_S = 6, 0.05

@@ -154,7 +154,7 @@ def train():
     if "tuner" in options:
         importlib.import_module(f"{L.__name__}.tuner").Tuner(trainer).lr_find(module, *loaders, num_training=3, update_attr=False)
     if "mismatch" in options:
-        importlib.import_module("keepstep.patches.lightning").FIT_LOOP.needs["fit_loop"] += " renamed"
+        importlib.import_module("keepstep.patches.trainers").FIT_LOOP.needs["fit_loop"] += " renamed"
     trainer.fit(module, *loaders, ckpt_path="last" if "last" in options else None)
     if "export" in options:
         trainer.save_checkpoint(latest.best_model_path, weights_only=True)
@@ -167,7 +167,7 @@ def train():
 
 
 if "broken_log" in options:
-    importlib.import_module("keepstep.patches.trackers").CSV_HISTORY.needs["ExperimentWriter"] += " renamed"
+    importlib.import_module("keepstep.patches.trainers").CSV_HISTORY.needs["ExperimentWriter"] += " renamed"
 if "old_torch" in options:  # as if torch lacked a module that our snapshots need
     for name in (
         "keepstep.lightning",

@@ -12,7 +12,7 @@ from torch.utils.data import DataLoader, IterableDataset, get_worker_info
 from torchdata.stateful_dataloader import StatefulDataLoader
 
 import keepstep
-from keepstep.patches.data import STATEFUL_LOADER
+from keepstep.patches.pytorch import STATEFUL_LOADER
 
 STEPS, LIBRARY, *OPTIONS = int(sys.argv[1]), *sys.argv[2:]
 ROWS, BATCH, WORKERS = 6001 if LIBRARY == "trl" else 601, 12, 2 if "workers" in OPTIONS else 0

@@ -19,7 +19,7 @@ import tensorflow as tf
 from tensorflow.python.ops import collective_ops
 
 import keepstep
-from keepstep.common.network import agreement
+from keepstep.common import agreement
 
 package, way, *options = os.environ["ARGS"].split()
 keras = importlib.import_module(package)

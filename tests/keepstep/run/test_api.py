@@ -18,13 +18,13 @@ import numpy as np
 import pytest
 import torch
 
-from keepstep.common.network.agreement import LocalStore, RankAgreement
+from keepstep.common.agreement import LocalStore, RankAgreement
 from keepstep.data import Batches
-from keepstep.frameworks.plain import PlainAdapter
+from keepstep.frameworks.base import PlainAdapter
 from keepstep.protocol.rank_config import read_environment
 from keepstep.protocol.status_page import StatusPage
 from keepstep.run.api import Run
-from keepstep.snapshot.formats.slots import list_snapshots
+from keepstep.snapshot.slots import list_snapshots
 from keepstep.state.tree import StateError
 from tests.keepstep.local_runs import newest_step, plain_run, resumed_run
 from workers.checkpoint.catalog import list_checkpoints

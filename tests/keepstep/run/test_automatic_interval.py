@@ -9,9 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from keepstep.protocol.node_files import NodeFiles
-from keepstep.protocol.round_files import RoundFiles, RoundVerdict
-from keepstep.snapshot.formats.slots import list_snapshots
+from keepstep.protocol.node_files import NodeFiles, RoundFiles, RoundVerdict
+from keepstep.snapshot.slots import list_snapshots
 from tests.keepstep.local_runs import plain_run
 
 STEP_S = 1.0

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from keepstep.protocol.rank_config import BadEnvironment, background_bytes
-from keepstep.snapshot.formats.slots import list_snapshots
+from keepstep.snapshot.slots import list_snapshots
 from tests.keepstep.local_runs import note_texts
 from tests.keepstep.warm import Warm
 

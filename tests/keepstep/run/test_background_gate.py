@@ -113,7 +113,7 @@ def test_a_tensor_that_moves_is_read_at_its_new_place_and_its_old_memory_is_free
 
 @pytest.mark.timeout(30)
 def test_a_signal_handler_may_read_weights_while_the_update_waits_for_the_copy(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("keepstep.snapshot.async_copy.copy_thread.SLOWEST_WRITE", 1.0)  # or the thread may compare the versions first
+    monkeypatch.setattr("keepstep.run.background_copy.SLOWEST_WRITE", 1.0)  # or the thread may compare the versions first
     model, read = Scaled(8, 8), []
     optimizer = torch.optim.SGD(model.parameters())
     run.restore(model=model, optimizer=optimizer)

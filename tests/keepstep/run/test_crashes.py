@@ -11,7 +11,7 @@ import pytest
 from keepstep.patches.patch import LibraryPatch
 from keepstep.protocol.node_files import read_rank_file
 from keepstep.protocol.sanitizing import cut_text, parse_json
-from keepstep.run.reporting.crashes import is_crash
+from keepstep.run.errors import is_crash
 
 PATCH = LibraryPatch("library.test", "test", {"library": "missing"}, optional=True)
 

@@ -13,7 +13,7 @@ from keepstep.data import Batches
 from keepstep.protocol.rank_config import read_environment
 from keepstep.protocol.status_page import StatusPage
 from keepstep.run.api import Run
-from keepstep.snapshot.formats.slots import pinned_steps
+from keepstep.snapshot.slots import pinned_steps
 from tests.keepstep.local_runs import note_texts
 
 torch = pytest.importorskip("torch")

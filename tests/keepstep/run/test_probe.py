@@ -22,9 +22,8 @@ from keepstep.protocol.trial_facts import (
     read_facts,
     read_probe,
 )
-from keepstep.run.probe.files import measure_files
-from keepstep.run.probe.network import measure_network
-from keepstep.system.free_memory import free_bytes
+from keepstep.run.probe import measure_files, measure_network
+from keepstep.system.resource_limits import free_bytes
 from tests.keepstep.warm import Warm
 from tests.machine_speed import limit_cpu_time
 
@@ -56,7 +55,7 @@ def test_the_probe_as_a_job(request: pytest.FixtureRequest, shm: Path, tmp_path:
 def test_a_slow_link_gets_no_large_exchange(monkeypatch: pytest.MonkeyPatch) -> None:
     """Four ranks at 20 Mbit/s, whose other three report the same times."""
     exchanges_s: list[float] = []
-    monkeypatch.setattr("keepstep.run.probe.network.perf_counter", lambda: sum(exchanges_s))
+    monkeypatch.setattr("keepstep.run.probe.perf_counter", lambda: sum(exchanges_s))
 
     def over_the_link(values: Any) -> PreparedAllReduce:
         return PreparedAllReduce(

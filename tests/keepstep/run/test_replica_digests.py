@@ -10,9 +10,9 @@ import torch
 
 from keepstep.protocol.node_files import NodeFiles
 from keepstep.protocol.rank_config import RankPosition
-from keepstep.protocol.replicas import KEPT_DIGESTS, ReplicaDigest, publish_digest, read_digests
-from keepstep.snapshot.transfer import fingerprint
-from keepstep.snapshot.verification.digests import digest_arrays
+from keepstep.protocol.verification import KEPT_DIGESTS, ReplicaDigest, publish_digest, read_digests
+from keepstep.run.replica_digests import digest_arrays
+from keepstep.snapshot.writing import frozen_arrays
 from keepstep.snapshot.writing.writer import SnapshotWriter
 from workers.checkpoint.pinned_snapshots import UnusableSnapshot
 from workers.checkpoint.writer import commit_checkpoint, write_share
@@ -29,9 +29,9 @@ def test_one_bit_changes_the_digest_of_its_array() -> None:
 
 
 def test_all_processes_get_the_same_fingerprints() -> None:
-    first = fingerprint.fingerprint_tensors({0: torch.ones(4)})
-    fingerprint._position_keys.cache_clear()
-    assert fingerprint.fingerprint_tensors({0: torch.ones(4)}) == first
+    first = frozen_arrays.fingerprint_tensors({0: torch.ones(4)})
+    frozen_arrays._position_keys.cache_clear()
+    assert frozen_arrays.fingerprint_tensors({0: torch.ones(4)}) == first
 
 
 def test_only_the_newest_digests_are_kept_even_after_a_damaged_file(tmp_path: Path) -> None:

@@ -11,8 +11,8 @@ import numpy as np
 import pytest
 
 from keepstep.protocol.verification import read_sketches
-from keepstep.snapshot.formats import slots
-from keepstep.snapshot.formats.slots import iter_headers, unpin_snapshots
+from keepstep.snapshot import slots
+from keepstep.snapshot.slots import iter_headers, unpin_snapshots
 from tests.keepstep.local_runs import assert_verified, note_texts, plain_run, read_verifications
 
 pytestmark = pytest.mark.usefixtures("named_stage")
@@ -139,7 +139,7 @@ def test_ranks_call_state_dict_at_the_same_steps_whatever_their_shards_do(shm: P
 def test_nan_is_found_between_rare_snapshots(shm: Path, monkeypatch: pytest.MonkeyPatch, verifies: str) -> None:
     run = plain_run(shm, KEEPSTEP_SNAPSHOT_EVERY="1000", KEEPSTEP_VERIFIES=verifies)
     state = run.restore(state={"weights": np.ones((40, 40))}).state
-    monkeypatch.setattr("keepstep.run.observers.verifier.NAN_CHECK_S", 0.0)  # a minute has passed
+    monkeypatch.setattr("keepstep.run.verifier.NAN_CHECK_S", 0.0)  # a minute has passed
     for step in range(1, 6):
         state["weights"] += np.nan if step == 4 else 1.0
         run.step()

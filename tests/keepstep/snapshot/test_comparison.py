@@ -7,8 +7,8 @@ from typing import Any
 import numpy as np
 import pytest
 
-from keepstep.snapshot.verification.comparison import compare_step
-from keepstep.snapshot.verification.sketch import ReadingKind, SampleReading, StateSample, pack_sample, unpack_sample
+from keepstep.snapshot.comparison import compare_step
+from keepstep.snapshot.sketch import ReadingKind, SampleReading, StateSample, pack_sample, unpack_sample
 
 WEIGHTS, UPDATE, NOISE = np.random.default_rng(0).normal(size=(3, 256))
 ONE_ROW = np.arange(256) < 8

@@ -7,8 +7,7 @@ from math import inf, nan
 import numpy as np
 import pytest
 
-from keepstep.snapshot.verification.nan_watch import NanWatch
-from keepstep.snapshot.verification.sketch import ReadingKind, SampleReading
+from keepstep.snapshot.sketch import NanWatch, ReadingKind, SampleReading
 
 
 @pytest.mark.parametrize(

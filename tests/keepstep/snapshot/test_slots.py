@@ -12,7 +12,7 @@ import pytest
 import torch
 
 from keepstep.protocol.rank_config import RankPosition
-from keepstep.snapshot.formats.slots import (
+from keepstep.snapshot.slots import (
     AT_PINNED,
     HEADER,
     WRITING,
@@ -25,7 +25,7 @@ from keepstep.snapshot.formats.slots import (
     slot_path,
     unpin_snapshots,
 )
-from keepstep.snapshot.transfer.host_copy import ArrayCopier
+from keepstep.snapshot.writing.host_copy import ArrayCopier
 from keepstep.snapshot.writing.writer import SnapshotWriter
 from keepstep.state.tree import StateError
 from tests.keepstep.peer_nodes import flip

@@ -9,8 +9,8 @@ import numpy as np
 import pytest
 import torch
 
-from keepstep.frameworks.plain import PlainAdapter
-from keepstep.snapshot.formats.checkpoint_format import SavedTree, allows_elastic
+from keepstep.frameworks.base import PlainAdapter
+from keepstep.snapshot.checkpoint_format import SavedTree, allows_elastic
 from keepstep.state import elastic
 from keepstep.state.rank_local import RankLocalState
 from keepstep.state.tree import StateError, flatten_tree

@@ -15,7 +15,7 @@ from torch.distributed.optim import ZeroRedundancyOptimizer
 from torch.optim import lr_scheduler as lr
 
 from keepstep.frameworks.pytorch.adapter import TorchAdapter
-from keepstep.frameworks.pytorch.state.hyperparameters import TorchHyperparameters
+from keepstep.frameworks.pytorch.state.optimizers import TorchHyperparameters
 from keepstep.protocol.notes import read_notes
 from keepstep.protocol.rank_config import read_environment
 from keepstep.state.tree import flatten_tree

@@ -13,8 +13,8 @@ import torch
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from keepstep.protocol.rank_config import RankPosition
-from keepstep.snapshot.formats.slots import HEADER
-from keepstep.snapshot.reading.reader import open_snapshot
+from keepstep.snapshot.reader import open_snapshot
+from keepstep.snapshot.slots import HEADER
 from keepstep.snapshot.writing.writer import SnapshotWriter
 from keepstep.state import saved_arrays
 from keepstep.state.saved_arrays import ReadBatch, load_tree

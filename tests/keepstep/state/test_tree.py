@@ -12,7 +12,7 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from keepstep.snapshot.formats.layout import partition_by_size
+from keepstep.snapshot.layout import partition_by_size
 from keepstep.state.tree import StateError, flatten_tree
 from tests.keepstep.restored import round_trip
 from tests.keepstep.snapshot.random_trees import same, trees

@@ -9,8 +9,7 @@ from typing import Any
 from keepstep.protocol.trial_facts import PreflightProbe, TrialFacts, format_log_line
 from keepstep.studies.findings import Findings
 from keepstep.studies.runner import KINDS
-from keepstep.studies.study import Options, Reliability, Spec, StudiedJob, Study
-from keepstep.studies.trial import CurvePoint, Trial
+from keepstep.studies.study import CurvePoint, Options, Reliability, Spec, StudiedJob, Study, Trial
 from orchestrator.jobs.spec.job_spec import JobSpec, dump_spec
 
 START_S, NODE_HOUR = 10.0, 36.0

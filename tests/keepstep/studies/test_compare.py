@@ -7,8 +7,7 @@ from typing import Any
 
 import pytest
 
-from keepstep.studies.study import Spec
-from keepstep.studies.trial import NoAnswerError
+from keepstep.studies.study import NoAnswerError, Spec
 from tests.keepstep.studies.made_trials import Figures, concluded
 
 BASE = Figures(learns=60)

@@ -7,8 +7,7 @@ from typing import Any
 
 import pytest
 
-from keepstep.studies.findings import Findings, Report
-from keepstep.studies.page import render_page
+from keepstep.studies.findings import Findings, Report, render_page
 from tests.keepstep.studies.made_trials import Figures, concluded
 
 HOSTILE = '<script>alert("x")'

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from keepstep.studies.precision import compare_curves
-from keepstep.studies.trial import NoAnswerError
+from keepstep.studies.study import NoAnswerError
 from tests.keepstep.frameworks.exact_resume import broken_and_uninterrupted
 from tests.keepstep.group import CLEAN
 from tests.keepstep.studies.made_trials import Figures, concluded

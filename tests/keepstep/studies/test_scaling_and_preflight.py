@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from keepstep.protocol.trial_facts import PreflightProbe
-from keepstep.studies.trial import CurvePoint, NoAnswerError, Target
+from keepstep.studies.study import CurvePoint, NoAnswerError, Target
 from tests.keepstep.studies.made_trials import Figures, concluded
 
 

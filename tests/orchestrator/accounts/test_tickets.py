@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 
-from orchestrator.accounts.store.users import KEEP_TICKETS_S
+from orchestrator.accounts.store import KEEP_TICKETS_S
 from orchestrator.jobs.store.sql_store import SqlStore
 
 

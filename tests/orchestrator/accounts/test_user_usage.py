@@ -8,7 +8,7 @@ from threading import Barrier
 
 from sqlalchemy import Engine, insert
 
-from orchestrator.accounts.rules.user_limits import UserLimits
+from orchestrator.accounts.rules import UserLimits
 from orchestrator.database.engine import write_transaction
 from orchestrator.database.tables import USERS
 from orchestrator.errors import RefusedError

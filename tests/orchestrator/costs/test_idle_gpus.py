@@ -6,11 +6,10 @@ from dataclasses import replace
 
 import pytest
 
-from orchestrator.costs.model.periods import HOUR, AttemptMeter
-from orchestrator.costs.rules.idle_gpus import GpuSeconds, measure_gpus
+from orchestrator.costs.model import HOUR, AttemptMeter
+from orchestrator.costs.rules.booking import GpuSeconds, measure_gpus
 from orchestrator.costs.rules.prices import Price
-from orchestrator.costs.service.cost_pass import CostPass
-from orchestrator.costs.service.costs import CostService
+from orchestrator.costs.service import CostPass, CostService
 from orchestrator.jobs.model.entities import ClusterView
 from orchestrator.jobs.model.states import AttemptState
 from orchestrator.jobs.store.sql_store import SqlStore

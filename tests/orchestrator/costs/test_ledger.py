@@ -8,11 +8,10 @@ from typing import Any
 import pytest
 
 from keepstep.protocol.report import StepTimes
-from orchestrator.costs.model.periods import HOUR
+from orchestrator.costs.model import HOUR
 from orchestrator.costs.rules.booking import classify_extra_nodes
-from orchestrator.costs.rules.incident_costs import share_failures
 from orchestrator.costs.rules.prices import Price
-from orchestrator.costs.rules.totals import FAILURES
+from orchestrator.costs.rules.totals import FAILURES, share_failures
 from orchestrator.jobs.model.actions import JobUpdate
 from orchestrator.jobs.model.entities import GroupView
 from orchestrator.jobs.model.states import JobState

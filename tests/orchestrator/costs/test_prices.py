@@ -7,9 +7,9 @@ from pathlib import Path
 import pytest
 
 from keepstep.client.errors import SettingsError
-from orchestrator.costs.model.periods import HardwareShare
+from orchestrator.costs.model import HardwareShare
 from orchestrator.costs.rules.prices import HourlyRate, Price, compute_rate
-from orchestrator.nodes.model.labels import RAY_GPU_TYPE
+from orchestrator.nodes.model.node import RAY_GPU_TYPE
 from orchestrator.settings import load_server_settings
 from tests.orchestrator.make import NOW
 

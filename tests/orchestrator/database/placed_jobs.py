@@ -4,15 +4,15 @@ from __future__ import annotations
 
 from typing import Any
 
-from orchestrator.costs.model.periods import HOUR
+from orchestrator.costs.model import HOUR
 from orchestrator.costs.rules.prices import Price
 from orchestrator.costs.rules.totals import LedgerTotals
-from orchestrator.costs.service.costs import CostService
+from orchestrator.costs.service import CostService
 from orchestrator.jobs.model.actions import JobUpdate
 from orchestrator.jobs.model.entities import ClusterView, GroupView
 from orchestrator.jobs.rules.plan import plan_jobs
 from orchestrator.jobs.store.sql_store import SqlStore
-from orchestrator.nodes.model.labels import RAY_GPU_TYPE
+from orchestrator.nodes.model.node import RAY_GPU_TYPE
 from tests.orchestrator import make
 from tests.orchestrator.database.values import FENCE, submitted
 from tests.simulation.clock import SimClock

@@ -10,10 +10,9 @@ import pytest
 from sqlalchemy import Engine, text
 
 from keepstep.client.errors import SettingsError
-from orchestrator.database import server_lock
+from orchestrator.database import leases
 from orchestrator.database.engine import read_transaction, write_transaction
-from orchestrator.database.leases import forget_cluster, guard_lease, read_cluster, take_lease
-from orchestrator.database.server_lock import lock_database
+from orchestrator.database.leases import forget_cluster, guard_lease, lock_database, read_cluster, take_lease
 from orchestrator.errors import LeaseLost
 from orchestrator.jobs.model.states import AttemptState
 from orchestrator.jobs.store.sql_store import SqlStore
@@ -24,8 +23,8 @@ LOCK_HOLDERS = "FROM pg_locks JOIN pg_database ON oid = database WHERE locktype 
 
 @pytest.fixture(autouse=True)
 def short_waits(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(server_lock, "LOCK_WAIT_S", 0.2)
-    monkeypatch.setattr(server_lock, "RETRY_S", 0.05)
+    monkeypatch.setattr(leases, "LOCK_WAIT_S", 0.2)
+    monkeypatch.setattr(leases, "RETRY_S", 0.05)
 
 
 def leave_attempt(engine: Engine, cluster: str, state: AttemptState) -> None:

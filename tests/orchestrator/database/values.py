@@ -5,10 +5,9 @@ from __future__ import annotations
 from dataclasses import asdict, replace
 from typing import Any
 
-from keepstep.protocol.protection import NEVER_RESTORES
-from keepstep.protocol.report import ErrorReport, RankPhase, Source
+from keepstep.protocol.report import NEVER_RESTORES, ErrorReport, RankPhase, Source
 from keepstep.protocol.verification import Verification
-from orchestrator.costs.model.periods import AttemptMeter, HardwareShare, LedgerPeriod, WaitTimes
+from orchestrator.costs.model import AttemptMeter, HardwareShare, LedgerPeriod, WaitTimes
 from orchestrator.jobs.model.actions import JobUpdate
 from orchestrator.jobs.model.entities import (
     Attempt,
@@ -21,8 +20,7 @@ from orchestrator.jobs.model.entities import (
     TrackedCheckpoint,
 )
 from orchestrator.jobs.model.pace import JobPace, ProgressTotals, SnapshotLag
-from orchestrator.jobs.model.states import AttemptState, JobState
-from orchestrator.jobs.model.stops import Stop, StopCause
+from orchestrator.jobs.model.states import AttemptState, JobState, Stop, StopCause
 from orchestrator.jobs.spec.job_spec import JobSpec
 from workers.contract.messages import (
     CheckpointCheck,

@@ -10,8 +10,8 @@ from orchestrator.jobs.model.entities import Job
 from orchestrator.nodes.model.records import ClusterAlarms, NodeChange, NodeEventRecord, NodeRecord
 from orchestrator.nodes.rules.advice import NodeAdvice, explain_node
 from orchestrator.nodes.rules.plan import NodePlan, NodePlanInput, plan_nodes
-from orchestrator.nodes.rules.tenants import Tenant
-from orchestrator.notifications.rules.messages import build_node_notifications
+from orchestrator.nodes.rules.repairs import Tenant
+from orchestrator.notifications.rules import build_node_notifications
 from tests.orchestrator.make import NOW, node
 from workers.contract.health import CheckResult, CheckStatus, Condition, ConditionStatus, HealthAction, HealthReport, Severity
 from workers.contract.messages import FailureClass, FollowUp, Incident

@@ -8,7 +8,7 @@ from orchestrator.jobs.model.entities import ClusterView
 from orchestrator.nodes.model.node import DesiredNodeState, NodeState
 from orchestrator.nodes.rules import repairs
 from orchestrator.nodes.rules.availability import apply_cordons
-from orchestrator.scheduling.model.outcomes import JobPlacement
+from orchestrator.scheduling.model import JobPlacement
 from orchestrator.scheduling.rules.queue import decide_queue
 from tests.orchestrator.make import NOW, job, spec
 from tests.orchestrator.nodes.fleet import PASSED, Fleet, fatal_fault, fault

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from orchestrator.nodes.model.node import NodeState
-from orchestrator.nodes.rules.escalation import RESTART_S
+from orchestrator.nodes.rules.advice import RESTART_S
 from tests.orchestrator.nodes.fleet import PASSED, Fleet, fatal_fault, fault
 
 

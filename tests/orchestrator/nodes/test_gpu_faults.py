@@ -13,7 +13,7 @@ from orchestrator.nodes.rules.quarantine import DRILL_MAX_S, DRILL_MIN_S
 from tests.orchestrator.nodes.fleet import PASSED, Fleet, fatal_fault, fault
 from workers.contract.health import CheckLevel, CheckResult, CheckStatus, NodeFault, find_node_fault
 from workers.health.config_files import load_config
-from workers.health.gpu_drill import play_gpu_drill
+from workers.health.recording import play_gpu_drill
 
 FATAL = NodeFault(fatal_fault().message, is_fatal=True)
 GPU_BUSY = (*PASSED, CheckResult("gpu", CheckStatus.BUSY, "left out 1 of the GPUs"))

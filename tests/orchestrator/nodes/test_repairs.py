@@ -13,7 +13,7 @@ from orchestrator.jobs.model.states import AttemptState, JobState
 from orchestrator.nodes.model.node import DesiredNodeState
 from orchestrator.nodes.rules import operator_requests, repairs
 from orchestrator.nodes.rules.availability import apply_cordons
-from orchestrator.nodes.rules.tenants import list_tenants
+from orchestrator.nodes.rules.repairs import list_tenants
 from orchestrator.scheduling.rules.queue import decide_queue
 from tests.orchestrator.make import NOW, attempt, job, spec
 from tests.orchestrator.nodes.fleet import FAILED, PASSED, Fleet, failure, fatal_fault, fault

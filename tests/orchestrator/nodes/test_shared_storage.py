@@ -14,8 +14,7 @@ from orchestrator.jobs.rules.plan import plan_jobs
 from orchestrator.nodes.rules.availability import apply_cordons
 from orchestrator.nodes.rules.checks import RETRY_S
 from orchestrator.scheduling.rules.queue import decide_queue
-from orchestrator.storage.location_check import MARKERS_FOLDER
-from orchestrator.storage.node_check import SharedStorageCheck
+from orchestrator.storage.checks import MARKERS_FOLDER, SharedStorageCheck
 from tests.orchestrator.make import ABSENT, NOW, ROOTS, attempt, job, node, spec
 from tests.orchestrator.nodes.fleet import PASSED, Fleet, fault
 from workers.contract.health import CheckResult, CheckStatus

@@ -10,8 +10,7 @@ from keepstep.protocol.reasons import Reason
 from orchestrator.jobs.model.entities import ClusterView
 from orchestrator.nodes.model.node import DesiredNodeState, NodeState
 from orchestrator.nodes.rules.availability import apply_cordons, name_closed_nodes
-from orchestrator.scheduling.model.outcomes import WaitExplanation
-from orchestrator.scheduling.model.workloads import SchedulerConfig
+from orchestrator.scheduling.model import SchedulerConfig, WaitExplanation
 from orchestrator.scheduling.rules.requests import build_waiting_request
 from tests.orchestrator.make import NOW, job, node
 from tests.orchestrator.nodes.fleet import Fleet

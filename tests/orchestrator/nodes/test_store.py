@@ -20,9 +20,9 @@ from orchestrator.jobs.store.sql_store import SqlStore
 from orchestrator.nodes.model.node import Node
 from orchestrator.nodes.service.node_pass import MAX_CALLS, NodePass
 from orchestrator.nodes.service.nodes import NodeService
-from orchestrator.nodes.store.nodes import SqlNodes
+from orchestrator.nodes.store import SqlNodes
 from orchestrator.scheduling.rules.queue import decide_queue
-from orchestrator.storage.node_check import SharedStorageCheck
+from orchestrator.storage.checks import SharedStorageCheck
 from tests.orchestrator.database.values import new_job, submitted
 from tests.orchestrator.make import ANN, job, node
 from tests.orchestrator.nodes.fleet import PASSED, failure, fault

@@ -7,12 +7,11 @@ from dataclasses import replace
 
 import pytest
 
-from orchestrator.nodes.model.node_history import AvoidedNode, NodeHistory, NodeTrouble
 from orchestrator.nodes.model.records import DAY
 from orchestrator.nodes.rules.checks import PROBATION_S
 from orchestrator.nodes.rules.plan import BREAKER_CALM_S
 from orchestrator.nodes.rules.quarantine import MAX_RETURNS
-from orchestrator.scheduling.model.claims import SchedulingStatus
+from orchestrator.scheduling.model import AvoidedNode, NodeHistory, NodeTrouble, SchedulingStatus
 from tests.orchestrator.make import job, spec
 from tests.orchestrator.nodes.fleet import PASSED, Fleet, fault
 

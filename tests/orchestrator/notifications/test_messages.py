@@ -11,13 +11,11 @@ import pytest
 
 from orchestrator.jobs.model.actions import JobUpdate
 from orchestrator.jobs.model.entities import ClusterView, JobEvent
-from orchestrator.jobs.model.states import JobState
-from orchestrator.jobs.model.stops import Stop, StopCause
+from orchestrator.jobs.model.states import JobState, Stop, StopCause
 from orchestrator.jobs.rules.lifecycle.decision import JobDecision
 from orchestrator.jobs.rules.lifecycle.pauses import watch_pause
 from orchestrator.jobs.rules.plan import plan_jobs
-from orchestrator.notifications.rules.messages import NoticeEvent, Notification, build_job_notifications
-from orchestrator.notifications.rules.targets import NotificationTarget, url_problem
+from orchestrator.notifications.rules import NoticeEvent, Notification, NotificationTarget, build_job_notifications, url_problem
 from tests.orchestrator.database.values import incident
 from tests.orchestrator.decisions import running
 from tests.orchestrator.make import NOW, ROOTS, attempt, node, seen

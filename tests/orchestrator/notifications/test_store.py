@@ -8,15 +8,14 @@ from dataclasses import replace
 import pytest
 from sqlalchemy import Engine
 
-from orchestrator.accounts.model.projects import Project
+from orchestrator.accounts.model import Project
 from orchestrator.database.engine import write_transaction
 from orchestrator.errors import VersionConflictError
 from orchestrator.jobs.model.states import JobState
 from orchestrator.jobs.rules.lifecycle.decision import JobDecision
 from orchestrator.jobs.store.sql_store import SqlStore
 from orchestrator.nodes.model.records import DAY
-from orchestrator.notifications.rules.messages import Notification
-from orchestrator.notifications.rules.targets import NotificationTarget
+from orchestrator.notifications.rules import Notification, NotificationTarget
 from orchestrator.notifications.store import add_notifications
 from tests.orchestrator.database.values import FENCE, T0, full_step, new_job, submitted
 from tests.orchestrator.nodes.fleet import ask_about

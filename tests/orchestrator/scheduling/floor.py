@@ -5,12 +5,18 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from orchestrator.accounts.model.projects import ANY_TYPE, Project
+from orchestrator.accounts.model import ANY_TYPE, Project
 from orchestrator.jobs.spec.sections import Resources
-from orchestrator.nodes.model.labels import GPU_TYPE
-from orchestrator.scheduling.model.outcomes import Obstacle
-from orchestrator.scheduling.model.resources import NodeRequirements, make_capacity, node_requirements
-from orchestrator.scheduling.model.workloads import PlacementRequest, RunningJob, SchedulerConfig
+from orchestrator.nodes.model.node import GPU_TYPE
+from orchestrator.scheduling.model import (
+    NodeRequirements,
+    Obstacle,
+    PlacementRequest,
+    RunningJob,
+    SchedulerConfig,
+    make_capacity,
+    node_requirements,
+)
 from orchestrator.scheduling.rules.pool import NodeCapacity, NodePool
 from orchestrator.scheduling.rules.scheduler import SchedulingResult, schedule_jobs
 

@@ -8,8 +8,7 @@ import pytest
 
 from orchestrator.jobs.model.entities import Job
 from orchestrator.jobs.model.pace import HALF_LIFE_S, JobPace
-from orchestrator.jobs.model.states import JobState
-from orchestrator.jobs.model.stops import Stop, StopCause
+from orchestrator.jobs.model.states import JobState, Stop, StopCause
 from orchestrator.scheduling.rules.end_time import estimated_end
 from tests.orchestrator.make import NOW, job, spec
 from workers.contract.timesheet import Bucket, Timesheet

@@ -10,11 +10,10 @@ from pydantic import ValidationError
 from orchestrator.jobs.model.entities import ClusterView, Job
 from orchestrator.jobs.spec.errors import list_field_errors
 from orchestrator.jobs.spec.job_spec import JobSpec, dump_spec
-from orchestrator.nodes.model.labels import RAY_GPU_TYPE, matches_gpu_type
-from orchestrator.nodes.model.node import DesiredNodeState, Node
-from orchestrator.scheduling.model.outcomes import JobPlacement
-from orchestrator.scheduling.rules.node_capacity import list_node_capacities
+from orchestrator.nodes.model.node import RAY_GPU_TYPE, DesiredNodeState, Node, matches_gpu_type
+from orchestrator.scheduling.model import JobPlacement
 from orchestrator.scheduling.rules.queue import decide_queue
+from orchestrator.scheduling.rules.requests import list_node_capacities
 from tests.orchestrator.decisions import answers_on
 from tests.orchestrator.make import NOW, job, node, spec
 

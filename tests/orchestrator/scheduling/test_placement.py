@@ -8,14 +8,11 @@ import pytest
 
 from orchestrator.jobs.model.entities import Job
 from orchestrator.jobs.model.states import AttemptState
-from orchestrator.nodes.model.labels import NodeSelector
-from orchestrator.nodes.model.node import Node, NodeState
-from orchestrator.scheduling.model.outcomes import JobPlacement, WaitExplanation
-from orchestrator.scheduling.model.resources import CPUS, NodeRequirements, describe_capacity
-from orchestrator.scheduling.model.resources import make_capacity as amounts
-from orchestrator.scheduling.rules.node_capacity import list_node_capacities
+from orchestrator.nodes.model.node import Node, NodeSelector, NodeState
+from orchestrator.scheduling.model import CPUS, JobPlacement, NodeRequirements, WaitExplanation, describe_capacity
+from orchestrator.scheduling.model import make_capacity as amounts
 from orchestrator.scheduling.rules.pool import NodeCapacity, NodePool
-from orchestrator.scheduling.rules.requests import find_suspect_nodes
+from orchestrator.scheduling.rules.requests import find_suspect_nodes, list_node_capacities
 from tests.orchestrator.decisions import answers_on
 from tests.orchestrator.make import NOW, attempt, job, node, seen, spec
 from workers.contract.messages import FailureClass, Incident, NodePlace, Outcome

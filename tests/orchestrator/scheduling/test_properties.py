@@ -11,8 +11,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from benchmarks.replay import Job, Replay
-from orchestrator.accounts.model.projects import ANY_TYPE, Project
-from orchestrator.scheduling.model.workloads import SchedulerConfig
+from orchestrator.accounts.model import ANY_TYPE, Project
+from orchestrator.scheduling.model import SchedulerConfig
 from orchestrator.scheduling.rules.scheduler import SchedulingResult
 from tests.orchestrator.scheduling.floor import node_capacities, wants
 

@@ -13,7 +13,7 @@ from orchestrator.jobs.model.entities import ClusterView
 from orchestrator.jobs.model.states import JobState
 from orchestrator.jobs.rules.plan import plan_jobs
 from tests.orchestrator.make import NOW, ROOTS, attempt, job, node, seen, spec
-from workers.contract.assignment import Revision
+from workers.contract.group_spec import Revision
 from workers.contract.messages import GroupPhase, NodeReport
 
 

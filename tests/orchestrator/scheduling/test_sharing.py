@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
-from orchestrator.accounts.model.projects import Project
-from orchestrator.scheduling.model.workloads import PlacementRequest, RunningJob, SchedulerConfig
-from orchestrator.scheduling.rules.claims import CLAIM_TIMEOUT_S, CONFIRM_S
+from orchestrator.accounts.model import Project
+from orchestrator.scheduling.model import PlacementRequest, RunningJob, SchedulerConfig
+from orchestrator.scheduling.rules.preemption import CLAIM_TIMEOUT_S, CONFIRM_S
 from tests.orchestrator.scheduling.floor import NOW, decide, holds, outcome, quotas, wants
 
 FIRM: dict[str, Any] = {"preemptible": False}

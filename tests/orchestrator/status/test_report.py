@@ -7,15 +7,14 @@ from typing import Any
 
 import pytest
 
-from keepstep.protocol.protection import NEVER_RESTORES
-from orchestrator.accounts.model.projects import Project
-from orchestrator.costs.model.cost_limits import CostLimit
+from keepstep.protocol.report import NEVER_RESTORES
+from orchestrator.accounts.model import Project
+from orchestrator.costs.model import CostLimit
 from orchestrator.jobs.model.entities import Job, JobEvent, JobPause, SaveLag
-from orchestrator.jobs.model.states import JobState
-from orchestrator.jobs.model.stops import Stop, StopCause
+from orchestrator.jobs.model.states import JobState, Stop, StopCause
 from orchestrator.nodes.model.node import NodeState
 from orchestrator.nodes.rules.advice import explain_node
-from orchestrator.status.rules.report import StatusInput, StatusItem, sum_up
+from orchestrator.status.rules import StatusInput, StatusItem, sum_up
 from tests.orchestrator import make
 from tests.orchestrator.make import NOW
 from tests.orchestrator.nodes.fleet import PASSED, Fleet, failure, fatal_fault

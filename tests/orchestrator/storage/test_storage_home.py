@@ -16,7 +16,7 @@ from orchestrator.jobs.model.states import JobState
 from orchestrator.jobs.store.sql_store import SqlStore
 from orchestrator.storage.bundles import BundleStore
 from orchestrator.storage.checkpoints import StoredCheckpoints
-from orchestrator.storage.location_check import require_home, require_marker
+from orchestrator.storage.checks import require_home, require_marker
 from tests.orchestrator.database.values import FENCE, checkpoint, new_job, submitted
 from workers.contract.messages import Origin
 

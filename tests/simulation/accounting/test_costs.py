@@ -7,11 +7,11 @@ from dataclasses import replace
 import pytest
 
 from api.pages.views.incidents import name_incident
-from api.rest.serializers.jobs import serialize_incident
-from orchestrator.costs.model.periods import HOUR
+from api.rest.serializers import serialize_incident
+from orchestrator.costs.model import HOUR
 from orchestrator.costs.rules.prices import Price
 from orchestrator.costs.rules.totals import FAILURES
-from orchestrator.costs.service.costs import CostService, JobLedger
+from orchestrator.costs.service import CostService, JobLedger
 from orchestrator.jobs.model.states import JobState
 from tests.simulation.driver import Run
 from tests.simulation.scenarios import held_nodes, incidents, submit, training, trains_again, until

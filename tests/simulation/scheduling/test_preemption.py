@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from orchestrator.accounts.model.projects import Project
+from orchestrator.accounts.model import Project
 from orchestrator.jobs.model.states import JobState
 from orchestrator.jobs.rules.lifecycle.inactive_jobs import run_deadline
 from orchestrator.jobs.spec.errors import InvalidSpecError

@@ -14,11 +14,11 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from keepstep.common.network.untrusted_peers import _is_trusted, set_trusted_peers
+from keepstep.common.untrusted_peers import _is_trusted, set_trusted_peers
 from keepstep.protocol.node_files import NodeFiles, write_atomically
 from keepstep.protocol.reasons import EventReason
 from keepstep.protocol.report import Source
-from keepstep.run.reporting.metric_buffer import GROWTH, MetricBuffer
+from keepstep.run.metric_buffer import GROWTH, MetricBuffer
 from keepstep.snapshot.writing import slot_file
 from tests.workers.local_agents import led_spec
 from workers.agent.actor import Agent

@@ -12,8 +12,7 @@ import pytest
 
 from tests.keepstep.snapshot.object_store import s3_url  # noqa: F401
 from tests.workers.local_agents import led, led_spec
-from workers.agent.files import compiled_kernels
-from workers.files import kernel_cache
+from workers.agent import compiled_kernels
 
 TOP = "torchinductor_x"
 FILLS = f"""
@@ -71,7 +70,7 @@ async def test_a_damaged_archive_is_reported_and_not_used(tmp_path: Path) -> Non
     async with led(led_spec(tmp_path, attempt=2), FILLS) as group:
         (agent,) = group.agents
         await group.launch()
-        assert (agent.status().generation, kernel_cache.scan_kernel_cache(agent.context.tmp)) == (0, {})
+        assert (agent.status().generation, compiled_kernels.scan_kernel_cache(agent.context.tmp)) == (0, {})
         assert "compiles them again: BadZipFile" in agent.status().notes[0][2]
 
 
@@ -79,17 +78,17 @@ def pack(tmp: Path, storage: str, files: dict[str, str]) -> str:
     for name, text in files.items():
         (tmp / TOP / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp / TOP / name).write_text(text)
-    kernel_cache.store_kernels(tmp, kernel_cache.scan_kernel_cache(tmp), storage, 0, lambda: None)
+    compiled_kernels.store_kernels(tmp, compiled_kernels.scan_kernel_cache(tmp), storage, 0, lambda: None)
     return storage
 
 
 @pytest.mark.slow
 def test_through_an_object_store_triton_finds_its_files_in_the_new_folder(tmp_path: Path, s3_url: str) -> None:  # noqa: F811
     old, new = tmp_path / "old", tmp_path / "new"
-    assert kernel_cache.find_kernel_archive(s3_url, 0) is None
+    assert compiled_kernels.find_kernel_archive(s3_url, 0) is None
     pack(old, s3_url, {"triton/k.cubin": "code", "triton/__grp__k.json": json.dumps({"child_paths": {"k": f"{old}/{TOP}/triton/k.cubin"}})})
     (new / TOP).mkdir(parents=True)  # as after `import torch`
-    kernel_cache.fetch_kernels(new, s3_url, str(kernel_cache.find_kernel_archive(s3_url, 3)))
+    compiled_kernels.fetch_kernels(new, s3_url, str(compiled_kernels.find_kernel_archive(s3_url, 3)))
     assert json.loads((new / TOP / "triton/__grp__k.json").read_text()) == {"child_paths": {"k": f"{new}/{TOP}/triton/k.cubin"}}
     assert (new / TOP / "triton/k.cubin").read_text() == "code"
 
@@ -98,15 +97,15 @@ def test_code_for_another_cpu_stays_behind(tmp_path: Path) -> None:
     storage = pack(tmp_path / "old", str(tmp_path), {"k.cpp": "source", "k.so": "code"})
     with zipfile.ZipFile(tmp_path / "kernels/0.zip", "a") as archive:
         archive.comment = json.dumps(["/old", "another CPU"]).encode()
-    kernel_cache.fetch_kernels(tmp_path, storage, "0.zip")
-    assert list(kernel_cache.scan_kernel_cache(tmp_path)) == [f"{TOP}/k.cpp"]
+    compiled_kernels.fetch_kernels(tmp_path, storage, "0.zip")
+    assert list(compiled_kernels.scan_kernel_cache(tmp_path)) == [f"{TOP}/k.cpp"]
 
 
 @pytest.mark.exhaustive
 @pytest.mark.timeout(900)
 def test_a_node_that_never_compiled_hits_the_cache(tmp_path: Path) -> None:
     def stored() -> list[str]:
-        return zipfile.ZipFile(tmp_path / "kernels/0.zip").namelist() if kernel_cache.find_kernel_archive(str(tmp_path), 0) else []
+        return zipfile.ZipFile(tmp_path / "kernels/0.zip").namelist() if compiled_kernels.find_kernel_archive(str(tmp_path), 0) else []
 
     async def attempt(number: int) -> object:
         log = tmp_path / f"logs/a{number}/g0/rank-0.log"
@@ -116,7 +115,7 @@ def test_a_node_that_never_compiled_hits_the_cache(tmp_path: Path) -> None:
             await group.launch()
             await group.until(lambda: log.exists() and log.read_text().endswith("]\n"), within=400, look=False)
             await group.until(
-                lambda: set(filter(kernel_cache.is_portable, kernel_cache.scan_kernel_cache(agent.context.tmp))) <= set(stored()),
+                lambda: set(filter(compiled_kernels.is_portable, compiled_kernels.scan_kernel_cache(agent.context.tmp))) <= set(stored()),
                 look=False,
             )
             return json.loads(log.read_text().splitlines()[-1])

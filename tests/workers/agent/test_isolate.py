@@ -16,7 +16,7 @@ from cryptography import x509
 
 from tests.users import NOBODY, needs_root, readable_python
 from workers.preparation import cache
-from workers.system import memory_limits, processes, ray_tls
+from workers.system import job_limits, processes, ray_tls
 from workers.system.private_files import make_private
 
 pytestmark = [pytest.mark.slow, needs_root]
@@ -43,8 +43,8 @@ def public() -> Iterator[Path]:
     with tempfile.TemporaryDirectory(dir="/tmp") as folder:
         os.chmod(folder, 0o1777)
         yield Path(folder)
-    if cgroup := memory_limits.list_job_cgroups().get(MARK):
-        memory_limits.remove_cgroup(cgroup)
+    if cgroup := job_limits.list_job_cgroups().get(MARK):
+        job_limits.remove_cgroup(cgroup)
 
 
 def run_isolate(public: Path, *mark: str, storage: str = "job", **settings: str) -> Any:

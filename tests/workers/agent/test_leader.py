@@ -10,7 +10,7 @@ import pytest
 from workers.agent import leader as leading
 from workers.agent.leader import LeaderTracker
 from workers.system.processes import CLUSTER_MARK, JOINABLE_MARK
-from workers.system.ray_settings import RAYLET_PID
+from workers.system.ray_workers import RAYLET_PID
 
 
 @pytest.mark.parametrize("marks", [(), (CLUSTER_MARK,), (CLUSTER_MARK, JOINABLE_MARK)])

@@ -10,14 +10,14 @@ import time
 import pytest
 
 from keepstep.protocol.peer_address import PeerAddress
+from workers.agent import peer_network
 from workers.contract.agent_messages import NETWORK_S_GROWTH
-from workers.network import link_probes
 from workers.system.processes import CLUSTER_MARK
 
 
 def test_a_stalled_neighbor_is_not_a_broken_link(monkeypatch: pytest.MonkeyPatch) -> None:
     now = [0.0]
-    monkeypatch.setattr(link_probes, "seconds_since_boot", lambda: now[0])
+    monkeypatch.setattr(peer_network, "seconds_since_boot", lambda: now[0])
 
     def broken_after(seconds: float, restart_s: float = math.inf) -> list[float]:
         now[0] += seconds
@@ -25,7 +25,7 @@ def test_a_stalled_neighbor_is_not_a_broken_link(monkeypatch: pytest.MonkeyPatch
         time.sleep(0.02)  # for the kernel's handshake
         return [link.silent_s for link in watched.list_broken()]
 
-    watched = link_probes.LinkMonitor("auto")
+    watched = peer_network.LinkMonitor("auto")
     with socket.create_server(("127.0.0.1", 0)) as stalled:  # accepts nothing
         address = stalled.getsockname()
         watched.connect([PeerAddress(*address, "token")])
@@ -38,14 +38,14 @@ def test_a_stalled_neighbor_is_not_a_broken_link(monkeypatch: pytest.MonkeyPatch
 
 @pytest.mark.parametrize(("restart_s", "limit_s"), [(3, 2.5), (120, 12), (4000, 20), (math.inf, 20)])
 def test_the_automatic_limit_follows_the_cost_of_a_restart(restart_s: float, limit_s: float) -> None:
-    watched = link_probes.LinkMonitor("auto")
+    watched = peer_network.LinkMonitor("auto")
     watched.probe(restart_s)
     assert watched.limit_s == limit_s
 
 
 def test_the_limit_grows_no_faster_than_the_coordinator_assumes(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(link_probes, "seconds_since_boot", itertools.count().__next__)
-    watched = link_probes.LinkMonitor("auto")
+    monkeypatch.setattr(peer_network, "seconds_since_boot", itertools.count().__next__)
+    watched = peer_network.LinkMonitor("auto")
     watched.probe(restart_s=0)
     with socket.socket() as refuses:
         refuses.bind(("127.0.0.1", 0))
@@ -53,15 +53,15 @@ def test_the_limit_grows_no_faster_than_the_coordinator_assumes(monkeypatch: pyt
         for _ in range(5):  # the link is silent from the second probe on
             watched.probe(restart_s=4000)
     watched.connect(())
-    assert watched.limit_s == pytest.approx(2.5 + NETWORK_S_GROWTH * link_probes.PROBE_S)
+    assert watched.limit_s == pytest.approx(2.5 + NETWORK_S_GROWTH * peer_network.PROBE_S)
 
 
 def test_no_link_of_the_built_in_cluster_breaks(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(CLUSTER_MARK, "a cluster")
-    monkeypatch.setattr(link_probes, "seconds_since_boot", itertools.count(step=1000).__next__)
+    monkeypatch.setattr(peer_network, "seconds_since_boot", itertools.count(step=1000).__next__)
     with socket.socket() as refuses:
         refuses.bind(("127.0.0.1", 0))
-        for watched in (link_probes.LinkMonitor("auto"), link_probes.LinkMonitor(1.0)):
+        for watched in (peer_network.LinkMonitor("auto"), peer_network.LinkMonitor(1.0)):
             watched.connect([PeerAddress(*refuses.getsockname(), "token")])
             for restart_s in (math.inf, math.inf, 1):
                 watched.probe(restart_s)

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from keepstep.protocol.node_files import read_job_text, read_rank_file
-from keepstep.snapshot.formats.slots import read_header
+from keepstep.snapshot.slots import read_header
 from workers.preparation.interpreter import list_distributions
 from workers.preparation.uv import index_variables
 from workers.system.ray_tls import hold_pem

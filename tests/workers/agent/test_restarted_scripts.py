@@ -133,7 +133,7 @@ generation or kill()
 def test_a_later_training_without_snapshots_gets_the_arguments(jobs: Jobs) -> None:
     script = """
 import keepstep
-from keepstep.protocol.protection import NEVER_RESTORES
+from keepstep.protocol.report import NEVER_RESTORES
 from keepstep.run.step_down import step_down
 run = keepstep.start()
 state = run.restore(state={"w": 1}).state

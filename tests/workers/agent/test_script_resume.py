@@ -19,11 +19,10 @@ from keepstep.common.file_formats import is_complete_file
 from keepstep.launcher.command.command_line import add_arguments, split_command
 from orchestrator.jobs.spec.job_spec import JobSpec
 from tests.workers.make import spec
-from workers.agent.files.script_resume import ScriptResume
+from workers.agent.script_resume import ScriptCheckpoints, ScriptResume
 from workers.contract.group_spec import ResumePolicy
 from workers.contract.orders import PrepareFiles
-from workers.files.script_checkpoints import ScriptCheckpoints
-from workers.files.script_files import UNPACKED
+from workers.files.tree import UNPACKED
 
 
 def zipped(text: str) -> bytes:

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from keepstep.snapshot.formats.checkpoint_format import FOLDER, MANIFEST, NodeShare, folder_name
+from keepstep.snapshot.checkpoint_format import FOLDER, MANIFEST, NodeShare, folder_name
 from tests.workers.make import rank, spec, status
 from workers.checkpoint import catalog
 from workers.checkpoint.writer import commit_checkpoint
@@ -15,9 +15,9 @@ from workers.contract.agent_messages import AgentStatus, CatalogEntry
 from workers.contract.group_spec import GroupSpec
 from workers.contract.messages import CheckpointRecord
 from workers.coordinator.checkpoint_listing import read_catalog
-from workers.policy.checkpoints.schedule import find_common_pin
+from workers.policy.checkpoint_schedule import find_common_pin
 from workers.storage.folders import LocalFolder
-from workers.storage.owner import OWNER, Fenced, FolderOwner, claim_ownership, read_owner
+from workers.storage.records import OWNER, Fenced, FolderOwner, claim_ownership, read_owner
 
 
 def node(index: int, pinned: dict[int, int], step: int = 50) -> AgentStatus:

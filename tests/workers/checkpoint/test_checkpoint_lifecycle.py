@@ -15,8 +15,8 @@ from pathlib import Path
 import pytest
 
 from keepstep.protocol.report import Source
-from keepstep.snapshot.formats.checkpoint_format import FOLDER, folder_name
-from keepstep.snapshot.formats.slots import SectionKind
+from keepstep.snapshot.checkpoint_format import FOLDER, folder_name
+from keepstep.snapshot.slots import SectionKind
 from keepstep.state.tree import StateError
 from tests.keepstep.local_runs import flip_in_slot
 from tests.workers.local_agents import SCRIPT, Led, led, led_spec
@@ -24,12 +24,12 @@ from tests.workers.make import change_group
 from workers.checkpoint.catalog import list_checkpoints, pin_checkpoint, verify_checkpoint
 from workers.contract.agent_messages import RestoreOrder
 from workers.contract.orders import WriteShare
-from workers.coordinator import checkpoint_commit
+from workers.coordinator import checkpoint_tasks
 from workers.coordinator.checkpoint_listing import read_catalog
-from workers.policy.checkpoints import schedule
+from workers.policy import checkpoint_schedule
 from workers.policy.model.group_state import EndRequest
 from workers.storage import folders as stored
-from workers.storage.owner import FolderOwner, claim_ownership, read_owner
+from workers.storage.records import FolderOwner, claim_ownership, read_owner
 
 pytestmark = pytest.mark.slow
 
@@ -86,9 +86,9 @@ async def test_a_checkpoint_that_is_being_restored_outlives_retention(tmp_path: 
 
 @pytest.fixture
 def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(checkpoint_commit, "STALL_S", 1.0)
-    monkeypatch.setattr(checkpoint_commit, "PROGRESS_CHECK_S", 0.05)
-    monkeypatch.setattr(schedule, "RETRY_S", 0.02)
+    monkeypatch.setattr(checkpoint_tasks, "STALL_S", 1.0)
+    monkeypatch.setattr(checkpoint_tasks, "PROGRESS_CHECK_S", 0.05)
+    monkeypatch.setattr(checkpoint_schedule, "RETRY_S", 0.02)
     monkeypatch.setattr(stored, "_create_exclusively", _into_a_pipe_where_there_is_one)
 
 

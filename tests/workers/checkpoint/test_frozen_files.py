@@ -17,8 +17,8 @@ import pytest
 
 import keepstep
 from keepstep.protocol.rank_config import RankPosition
-from keepstep.snapshot.formats.checkpoint_format import FOLDER, FROZEN, NodeShare
-from keepstep.snapshot.formats.slots import SectionKind, unpin_snapshots
+from keepstep.snapshot.checkpoint_format import FOLDER, FROZEN, NodeShare
+from keepstep.snapshot.slots import SectionKind, unpin_snapshots
 from keepstep.snapshot.writing.writer import SnapshotWriter
 from keepstep.state.tree import StateError
 from tests.keepstep.conftest import shm as shm  # a fixture
@@ -44,7 +44,7 @@ from workers.checkpoint.writer import MIN_FROZEN_BYTES, commit_checkpoint, write
 from workers.contract.agent_messages import CheckpointProblem
 from workers.contract.messages import CheckpointRecord
 from workers.storage.folders import open_folder
-from workers.storage.owner import FolderOwner, claim_ownership
+from workers.storage.records import FolderOwner, claim_ownership
 
 CHANGES = 80_000  # bytes for each rank
 

@@ -26,12 +26,12 @@ from workers.checkpoint.catalog import (
     verify_checkpoint,
 )
 from workers.checkpoint.damage import corrupt_byte
-from workers.checkpoint.sketches import deliver_sketches, store_sketches
 from workers.checkpoint.writer import commit_checkpoint, write_share
 from workers.coordinator.checkpoint_listing import read_catalog
+from workers.replication.sketches import deliver_sketches, store_sketches
 from workers.storage import uploads
 from workers.storage.folders import open_folder
-from workers.storage.owner import Fenced, FolderOwner, claim_ownership
+from workers.storage.records import Fenced, FolderOwner, claim_ownership
 
 pytestmark = pytest.mark.slow
 

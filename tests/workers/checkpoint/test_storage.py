@@ -14,11 +14,11 @@ import numpy as np
 import pytest
 
 from keepstep.protocol.rank_config import RankPosition
-from keepstep.snapshot.formats.checkpoint_format import FOLDER
-from keepstep.snapshot.formats.slots import list_snapshots
+from keepstep.snapshot.checkpoint_format import FOLDER
+from keepstep.snapshot.slots import list_snapshots
 from keepstep.snapshot.writing.writer import SnapshotWriter
 from keepstep.state.tree import StateError
-from keepstep.system import free_memory
+from keepstep.system import resource_limits
 from tests.keepstep.conftest import shm as shm  # a fixture
 from tests.keepstep.restored import read_staged
 from workers.checkpoint import catalog
@@ -235,7 +235,7 @@ def test_without_memory_staging_is_refused(shm: Path, tmp_path: Path, monkeypatc
     """Free space in the folder is irrelevant if the machine has no memory to back it."""
     url = save(shm, str(tmp_path), 100)
     (tmp_path / "meminfo").write_text("MemTotal: 99 kB\nMemAvailable: 0 kB\n")
-    monkeypatch.setattr(free_memory, "MEMINFO", tmp_path / "meminfo")
+    monkeypatch.setattr(resource_limits, "MEMINFO", tmp_path / "meminfo")
     problem = stage_checkpoint(url, shm / "node0", "staged", [0, 1], WORLD)
     assert problem is not None
     assert problem.why is RestoreRejection.NO_ROOM

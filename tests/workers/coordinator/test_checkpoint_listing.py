@@ -18,7 +18,7 @@ from workers.coordinator import checkpoint_listing as listings
 from workers.coordinator.checkpoint_listing import CatalogReader, read_catalog
 from workers.policy.model.group import Group
 from workers.policy.model.states import Ended, Ending, Launching, Restoring, Training
-from workers.storage.owner import Fenced
+from workers.storage.records import Fenced
 
 FOUND = (CatalogEntry("/c/30", 30),)
 ASKED = group(Restoring(NOW))

@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from keepstep.snapshot.formats.checkpoint_format import NodeShare
+from keepstep.snapshot.checkpoint_format import NodeShare
 from tests.workers.make import GENERATION, spec
 from workers.checkpoint.catalog import list_checkpoints
 from workers.checkpoint.writer import commit_checkpoint
@@ -23,9 +23,9 @@ from workers.contract.orders import (
     AgentOrder,
     WriteShare,
 )
-from workers.coordinator import checkpoint_commit
+from workers.coordinator import checkpoint_tasks
 from workers.coordinator.checkpoint_tasks import CheckpointTasks
-from workers.policy.model.checkpoint_actions import (
+from workers.policy.model.actions import (
     CheckpointSaved,
     CheckpointsPruned,
     CheckpointTask,
@@ -69,7 +69,7 @@ class Site:
 @pytest.mark.parametrize("leading", [None, GENERATION + 1])
 def test_a_generation_that_has_failed_commits_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, leading: int | None) -> None:
     """The next one may go back behind that step."""
-    monkeypatch.setattr(checkpoint_commit, "PROGRESS_CHECK_S", 0.01)
+    monkeypatch.setattr(checkpoint_tasks, "PROGRESS_CHECK_S", 0.01)
 
     async def run() -> None:
         site = Site(tmp_path)
@@ -87,11 +87,11 @@ def test_a_generation_that_has_failed_commits_nothing(tmp_path: Path, monkeypatc
 
 
 def test_an_agent_that_freezes_is_not_mistaken_for_storage_that_hangs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(checkpoint_commit, "ABANDON_S", 0.01)
+    monkeypatch.setattr(checkpoint_tasks, "ABANDON_S", 0.01)
     site = Site(tmp_path)
 
     def freezes() -> Any:
-        monkeypatch.setattr(checkpoint_commit, "STALL_S", 0.4)
+        monkeypatch.setattr(checkpoint_tasks, "STALL_S", 0.4)
         return asyncio.sleep(20)
 
     site.answers = dict.fromkeys((WriteShare, AbandonShare), freezes)
@@ -103,8 +103,8 @@ def test_an_agent_that_freezes_is_not_mistaken_for_storage_that_hangs(tmp_path: 
 @pytest.mark.parametrize(("flush_s", "expected"), [(240, CheckpointSaved), (360, TaskFailed)])
 def test_a_flush_may_take_minutes_but_not_forever(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, flush_s: int, expected: type) -> None:
     clock = SimpleNamespace(monotonic=lambda: 0)
-    monkeypatch.setattr(checkpoint_commit, "time", clock)
-    monkeypatch.setattr(checkpoint_commit, "PROGRESS_CHECK_S", 0)
+    monkeypatch.setattr(checkpoint_tasks, "time", clock)
+    monkeypatch.setattr(checkpoint_tasks, "PROGRESS_CHECK_S", 0)
 
     async def flush() -> list[NodeShare]:
         clock.monotonic = lambda: flush_s
@@ -142,8 +142,8 @@ def test_a_mark_that_cannot_be_written_does_not_make_a_checkpoint_fail(tmp_path:
 @pytest.mark.parametrize("before_the_manifest", [True, False])
 def test_a_commit_that_comes_back_late(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, before_the_manifest: bool) -> None:
     """Its files stay until the write returns. Then either nothing is left, or the checkpoint exists and is reported."""
-    monkeypatch.setattr(checkpoint_commit, "STALL_S", 0.2)
-    monkeypatch.setattr(checkpoint_commit, "DISCARD_S", 0.1)
+    monkeypatch.setattr(checkpoint_tasks, "STALL_S", 0.2)
+    monkeypatch.setattr(checkpoint_tasks, "DISCARD_S", 0.1)
     released = threading.Event()
 
     def slow(*whole: Any, wanted: Callable[[], bool]) -> CheckpointRecord:
@@ -153,7 +153,7 @@ def test_a_commit_that_comes_back_late(tmp_path: Path, monkeypatch: pytest.Monke
         released.wait(20)
         return record
 
-    monkeypatch.setattr(checkpoint_commit, "commit_checkpoint", slow)
+    monkeypatch.setattr(checkpoint_tasks, "commit_checkpoint", slow)
 
     async def run() -> None:
         site = Site(tmp_path)

@@ -15,14 +15,13 @@ from unittest.mock import Mock
 import pytest
 
 from tests.workers.local_agents import led_spec
-from workers.contract.assignment import Assignment, EndOrder
-from workers.contract.group_spec import GroupSpec, ResumePolicy
+from workers.contract.group_spec import Assignment, EndOrder, GroupSpec, ResumePolicy
 from workers.contract.messages import GroupPhase, GroupReport, StaleServer
 from workers.contract.orders import PrepareFiles
 from workers.contract.secrets import Secrets
-from workers.coordinator.arguments import join_arguments, split_arguments
+from workers.coordinator.agent_actors import join_arguments, split_arguments
 from workers.coordinator.state_store import StateStore
-from workers.policy.model.saved_group import SavedGroup
+from workers.policy.model.group import SavedGroup
 from workers.policy.model.states import Ended, Launching, Training
 from workers.system import clock
 

@@ -25,7 +25,7 @@ SCRIPT = """
 import os, time
 import numpy as np
 import keepstep
-from keepstep.snapshot.formats.slots import pinned_steps
+from keepstep.snapshot.slots import pinned_steps
 run = keepstep.start()
 state = run.restore(state={"w": np.ones(5000), "unset": np.full(100, np.nan), "mask": np.full(100, -np.inf)}).state
 factor = float(os.environ["FACTOR"]) if not run.steps else 1

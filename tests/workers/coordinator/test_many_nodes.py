@@ -22,9 +22,9 @@ from workers.contract.messages import NodePlace
 from workers.contract.orders import AdoptActiveNodes, LaunchRanks
 from workers.coordinator import decision_loop
 from workers.coordinator.decision_loop import CoordinatorCore
-from workers.policy.checkpoints.schedule import choose_future_step
+from workers.policy.checkpoint_schedule import choose_future_step
+from workers.policy.lost_nodes import find_lost_nodes
 from workers.policy.machine import decide_group
-from workers.policy.membership.lost_nodes import find_lost_nodes
 from workers.policy.model.observation import AgentObservation, GroupObservation
 from workers.policy.model.states import Stopping, Training
 

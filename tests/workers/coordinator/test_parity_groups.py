@@ -10,9 +10,9 @@ import pytest
 from keepstep.protocol.peer_address import PeerAddress
 from orchestrator.scheduling.rules.pool import NodeCapacity, NodePool
 from tests.workers.make import spec
-from workers.contract.machines import is_concentrated
 from workers.contract.messages import NodePlace
-from workers.policy.membership.parity_groups import covered_members, form_parity_groups
+from workers.contract.names import is_concentrated
+from workers.coordinator.peer_addresses import covered_members, form_parity_groups
 
 PORTS = [PeerAddress("host", number, "token") for number in range(8)]
 

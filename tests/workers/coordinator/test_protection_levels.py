@@ -18,7 +18,7 @@ pytestmark = pytest.mark.slow
 
 HELPERS = """
 import os, signal, time, keepstep
-from keepstep.protocol.protection import ProtectionLevel, ProtectionReport
+from keepstep.protocol.report import ProtectionLevel, ProtectionReport
 from keepstep.run.step_down import leave_trainer, step_down
 generation = int(os.environ["KEEPSTEP_GENERATION"])
 def fall_back():

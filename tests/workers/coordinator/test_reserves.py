@@ -10,7 +10,7 @@ import pytest
 from keepstep.protocol.reasons import EventReason
 from tests.workers.local_agents import led_spec
 from tests.workers.local_group import Actor, Group, coordinated
-from workers.contract.assignment import Assignment
+from workers.contract.group_spec import Assignment
 from workers.contract.messages import NodePlace
 from workers.contract.secrets import Secrets
 from workers.coordinator import agents

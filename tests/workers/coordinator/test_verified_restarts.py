@@ -13,12 +13,12 @@ import pytest
 from safetensors.numpy import load_file
 
 from keepstep.protocol.reasons import EventReason
-from keepstep.snapshot.formats.checkpoint_format import rank_file
-from keepstep.snapshot.formats.slots import iter_headers
+from keepstep.snapshot.checkpoint_format import rank_file
+from keepstep.snapshot.slots import iter_headers
 from tests.workers.local_agents import led_spec
 from tests.workers.replication.ports import flip
 from workers.agent.actor import Agent
-from workers.contract.assignment import Assignment
+from workers.contract.group_spec import Assignment
 from workers.contract.messages import NodePlace
 from workers.contract.secrets import Secrets
 from workers.policy.model.group import Group

@@ -16,12 +16,11 @@ from pathlib import Path
 import pytest
 
 from keepstep.protocol.report import Source
-from keepstep.system.cgroups import ROOT
+from keepstep.system.resource_limits import ROOT
 from tests.workers.local_ranks import ranked
 from workers.contract.agent_messages import LaunchOrder, RankStacks, RestoreOrder
 from workers.contract.messages import FailureClass
-from workers.evidence.liveness import cpu_seconds
-from workers.evidence.out_of_memory import MemoryWatch, find_oom_evidence, watch_memory
+from workers.evidence.liveness import MemoryWatch, cpu_seconds, find_oom_evidence, watch_memory
 from workers.evidence.stacks import take_stacks
 from workers.policy.diagnosis.hang_proof import GroupSilence, judge_hang
 from workers.policy.diagnosis.verdict import FailureVerdict, judge_failure
@@ -76,7 +75,7 @@ async def test_an_oom_kill_is_distinguished_from_other_kills(tmp_path: Path, sma
 
 @pytest.mark.parametrize("has_cgroup", [True, False])
 def test_other_kills_on_the_machine_count_only_without_a_cgroup(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, has_cgroup: bool) -> None:
-    monkeypatch.setattr("workers.evidence.out_of_memory.VMSTAT", tmp_path / "vmstat")
+    monkeypatch.setattr("workers.evidence.liveness.VMSTAT", tmp_path / "vmstat")
     (tmp_path / "vmstat").write_text("oom_kill 1\n")
     (tmp_path / "memory.events").write_text("oom_kill 0\n")
     evidence = find_oom_evidence(MemoryWatch(tmp_path if has_cgroup else None, kills=0))
@@ -306,7 +305,7 @@ def test_the_oom_drill_is_a_true_kill_by_the_kernel(tmp_path: Path, small_cgroup
 
 @pytest.mark.slow
 def test_the_oom_drill_says_so_where_it_cannot_have_a_cgroup(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("keepstep.system.cgroups.ROOT", tmp_path / "none")
+    monkeypatch.setattr("keepstep.system.resource_limits.ROOT", tmp_path / "none")
     said, verdict = drilled(tmp_path, "oom")
     assert "it raises MemoryError instead" in said
     assert (verdict.kind, verdict.cause, verdict.drill) == (FailureClass.OUT_OF_MEMORY, "exception", "oom")

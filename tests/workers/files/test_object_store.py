@@ -22,12 +22,11 @@ from orchestrator.storage.files import JobFileReader
 from tests.keepstep.snapshot.object_store import s3_url as s3_url  # a fixture
 from tests.workers.local_agents import NO_SECRETS, led_spec
 from tests.workers.local_group import Actor, Group
+from workers.agent import job_files
 from workers.agent.actor import Agent
-from workers.agent.files import job_files
 from workers.contract.messages import Outcome
 from workers.contract.orders import PrepareFiles
-from workers.files.index import files_folder
-from workers.files.mirror import FileMirror
+from workers.files.mirror import FileMirror, files_folder
 from workers.logs import object_store
 from workers.policy.model.states import Ended
 from workers.preparation import working_dir

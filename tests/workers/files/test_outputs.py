@@ -14,13 +14,13 @@ import xxhash
 from tests.workers.local_agents import led_spec
 from tests.workers.local_group import Group, coordinated
 from tests.workers.make import spec
-from workers.agent.files import job_files
+from workers.agent import job_files
 from workers.contract.messages import Outcome
 from workers.files.outputs import BadOutputError, list_outputs, read_manifest, store_outputs
 from workers.files.tree import Changed
 from workers.policy.model.states import Ended
 from workers.storage.folders import LocalFolder
-from workers.storage.owner import Fenced, FolderOwner, claim_ownership
+from workers.storage.records import Fenced, FolderOwner, claim_ownership
 
 OUTPUTS = {"model": "out/model"}
 WRITES = "import os; os.makedirs('out/model', exist_ok=True); open('out/model/w', 'w').write(os.environ['KEEPSTEP_GENERATION'])"

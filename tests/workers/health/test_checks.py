@@ -16,7 +16,7 @@ from workers.health.checks.known_results import CheckFailedError, CheckOptions
 from workers.health.checks.pairing import NodePair, check_in_pairs
 from workers.health.child_client import ProbeProcess
 from workers.health.config_files import load_config
-from workers.network.tcp_ports import PortBlock
+from workers.system.network import PortBlock
 from workers.system.processes import SHM_ROOT, TMP_ROOT
 
 CONFIG = load_config()

@@ -14,8 +14,8 @@ import pytest
 from keepstep.system.process_tree import list_children
 from tests.freezer import Freezer
 from workers.health.child_client import IsolatedProbe, ProbeProcess
+from workers.health.probes.devices import parse_kmsg
 from workers.health.probes.host import HostProbe
-from workers.health.probes.kernel_log import parse_kmsg
 from workers.health.probes.nvml import QUERIES
 from workers.health.signals import SIGNALS
 from workers.health.tracking import KernelLogLine

@@ -16,7 +16,7 @@ import os, time
 from dataclasses import replace
 from workers.health.probes import devices
 from workers.health.config_files import load_config
-from workers.health.inspector import examine_machine
+from workers.health.admission import examine_machine
 from workers.health.monitor import NodeMonitor
 
 devices.WAIT_S = 60  # so that each poll has all answers

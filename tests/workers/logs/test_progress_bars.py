@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from workers.logs.progress_bars import render_line
+from workers.logs.parsing import render_line
 
 RED, END, CLEAR = "\x1b[31m", "\x1b[0m", "\x1b[K"
 

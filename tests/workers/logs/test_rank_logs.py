@@ -14,13 +14,12 @@ from pathlib import Path
 
 import pytest
 
-from keepstep.common.validation.secret_masking import SecretMask
+from keepstep.common.secrets import SecretMask
 from tests.workers.local_agents import led, led_spec
 from workers.logs import capture as logs
 from workers.logs import parts as log_parts
 from workers.logs.capture import TAIL_BYTES, TAIL_LINES, LogPump, log_name
-from workers.logs.retention import REMOVED_NOTE, remove_old_logs
-from workers.logs.timestamps import read_times
+from workers.logs.parts import REMOVED_NOTE, read_times, remove_old_logs
 
 Problems = list[tuple[int, str]]
 

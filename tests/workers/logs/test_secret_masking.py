@@ -15,11 +15,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from keepstep.common.validation.secret_masking import SecretMask, StreamMasker
+from keepstep.common.secrets import SecretMask, StreamMasker
 from keepstep.protocol.peer_address import PeerAddress
 from keepstep.protocol.reasons import EventReason
 from keepstep.protocol.report import ErrorReport
-from keepstep.snapshot.formats.slots import StoredSnapshot
+from keepstep.snapshot.slots import StoredSnapshot
 from orchestrator.jobs.spec.job_spec import MAX_SECRETS_BYTES
 from tests.workers.local_agents import led, led_spec
 from tests.workers.local_ranks import ranked

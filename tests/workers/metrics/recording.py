@@ -7,12 +7,12 @@ from pathlib import Path
 
 import pytest
 
-from keepstep.common.validation.secret_masking import SecretMask
+from keepstep.common.secrets import SecretMask
 from keepstep.protocol.status_page import MAX_STEP
-from keepstep.run.reporting.metric_buffer import MetricBuffer
+from keepstep.run.metric_buffer import MetricBuffer
 from workers.metrics.history import SegmentStore
 from workers.metrics.recorder import MetricRecorder
-from workers.metrics.series import SeriesArray
+from workers.metrics.segment import SeriesArray
 
 
 class Node:

@@ -17,14 +17,25 @@ import pytest
 from fsspec.implementations.memory import MemoryFileSystem
 
 from keepstep.protocol.status_page import MAX_STEP
-from keepstep.run.reporting.metric_buffer import CAPACITY, MAX_NAMES
+from keepstep.run.metric_buffer import CAPACITY, MAX_NAMES
 from tests.keepstep.snapshot.object_store import s3_url as s3_url  # a fixture
 from tests.workers.metrics.recording import Node
 from tests.workers.metrics.recording import node as node  # a fixture
 from workers.metrics import history, recorder
 from workers.metrics.history import SegmentStore
-from workers.metrics.segment import DamagedSegmentError, decode_segment
-from workers.metrics.series import COUNT, MAX, MEAN, MIN, STEP, SeriesArray, build_series, choose_level, coarsen_series
+from workers.metrics.segment import (
+    COUNT,
+    MAX,
+    MEAN,
+    MIN,
+    STEP,
+    DamagedSegmentError,
+    SeriesArray,
+    build_series,
+    choose_level,
+    coarsen_series,
+    decode_segment,
+)
 
 NAN = math.nan
 

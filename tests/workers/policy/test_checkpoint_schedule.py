@@ -8,7 +8,7 @@ import pytest
 
 from tests.workers.make import NOW, group, spec
 from workers.contract.messages import CheckpointRecord, Failure, FailureClass
-from workers.policy.checkpoints.schedule import checkpoint_interval_s, measure_failure_gap
+from workers.policy.checkpoint_schedule import checkpoint_interval_s, measure_failure_gap
 from workers.policy.model.causes import FailureCause
 from workers.policy.model.group import Group
 from workers.policy.model.states import Training

@@ -29,11 +29,11 @@ from tests.workers.make import (
 )
 from workers.contract.agent_messages import RestoreOrder
 from workers.contract.messages import CheckpointRecord, Outcome
-from workers.policy.checkpoints.checkpointing import RECENT_RECORDS, apply_task_results
-from workers.policy.checkpoints.schedule import RETRY_MAX_S, RETRY_S, checkpoint_backoff_s, choose_checkpoint_step
+from workers.policy.checkpoint_schedule import RETRY_MAX_S, RETRY_S, checkpoint_backoff_s, choose_checkpoint_step
+from workers.policy.checkpointing import RECENT_RECORDS, apply_task_results
 from workers.policy.endings import SUCCESS
 from workers.policy.machine import decide_group
-from workers.policy.model.checkpoint_actions import (
+from workers.policy.model.actions import (
     CheckpointSaved,
     CheckpointsPruned,
     CheckpointState,

@@ -26,12 +26,11 @@ from tests.workers.make import (
 )
 from workers.contract.agent_messages import HeldParity, SnapshotCopy
 from workers.contract.messages import NodePlace, Outcome, SaveProgress
-from workers.policy.checkpoints.final_checkpoint import GONE, SAVE_STALL_S, SaveOver, save_final_checkpoint
-from workers.policy.checkpoints.schedule import sum_save_progress
+from workers.policy.checkpoint_schedule import sum_save_progress
 from workers.policy.endings import ON_REQUEST, SUCCESS
+from workers.policy.final_checkpoint import GONE, SAVE_STALL_S, SaveOver, save_final_checkpoint
 from workers.policy.machine import decide_group
-from workers.policy.model.actions import ChangeActiveNodes
-from workers.policy.model.checkpoint_actions import SaveCheckpoint, VerifyCheckpoint
+from workers.policy.model.actions import ChangeActiveNodes, SaveCheckpoint, VerifyCheckpoint
 from workers.policy.model.group import Group
 from workers.policy.model.group_state import EndRequest
 from workers.policy.model.observation import AgentObservation, GroupObservation

@@ -11,7 +11,7 @@ from keepstep.protocol.report import Source
 from tests.workers.make import NOW, group, held, look, spec, status
 from workers.contract.agent_messages import AgentStatus, FetchStatus, HeldParity, RebuildPlan, RestoreOrder, SnapshotCopy
 from workers.policy.model.states import Launching, Restoring
-from workers.policy.snapshots.restore_plan import find_state_in_memory, plan_fetches, plan_rebuilds, report_lost_state
+from workers.policy.restore_plan import find_state_in_memory, plan_fetches, plan_rebuilds, report_lost_state
 
 PORTS = [PeerAddress("host", number, "token") for number in range(6)]
 A, B, C, D = PORTS[:4]

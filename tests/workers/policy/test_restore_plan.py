@@ -30,7 +30,7 @@ from workers.policy.model.actions import LaunchGeneration, ReadCatalog, StageChe
 from workers.policy.model.observation import AgentObservation, GroupObservation
 from workers.policy.model.states import Launching, Restoring, State
 from workers.policy.recovery.restore_choice import STORAGE_S
-from workers.policy.snapshots.restore_plan import SOURCES, find_state_in_memory, plan_fetches
+from workers.policy.restore_plan import SOURCES, find_state_in_memory, plan_fetches
 
 
 def node(index: int, *holdings: Any, copies: tuple[tuple[int, int], ...] = (), kept: tuple[int, ...] = (), **changes: Any) -> AgentStatus:

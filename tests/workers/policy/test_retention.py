@@ -8,11 +8,10 @@ import pytest
 
 from tests.workers.make import GENERATION, NOW, STORAGE_30, TRAINS, committed, found, idle
 from workers.contract.agent_messages import CatalogEntry
-from workers.policy.checkpoints.checkpointing import apply_task_results, plan_read_back
-from workers.policy.checkpoints.retention import plan_pruning
+from workers.policy.checkpointing import apply_task_results, plan_pruning, plan_read_back
 from workers.policy.integrity.rollback import abandon_states, keep_good_checkpoint
+from workers.policy.model.actions import SaveCheckpoint, TaskFailed, VerifyCheckpoint
 from workers.policy.model.causes import FailureCause
-from workers.policy.model.checkpoint_actions import SaveCheckpoint, TaskFailed, VerifyCheckpoint
 from workers.policy.model.group import Group
 from workers.policy.model.states import Restoring
 

@@ -45,19 +45,18 @@ from tests.workers.make import (
     summarize,
 )
 from workers.contract.agent_messages import RestoreOrder
-from workers.contract.assignment import EndOrder
+from workers.contract.group_spec import EndOrder
 from workers.contract.messages import CheckpointRecord, GroupPhase, Outcome, RankReport
 from workers.contract.protection import Rollback
 from workers.coordinator.decision_loop import CoordinatorCore
 from workers.policy import machine
-from workers.policy.checkpoints.final_checkpoint import SAVE_STALL_S
-from workers.policy.checkpoints.final_checkpoint import STUCK as DID_NOT_STOP
 from workers.policy.endings import ON_REQUEST, SUCCESS
+from workers.policy.final_checkpoint import SAVE_STALL_S
+from workers.policy.final_checkpoint import STUCK as DID_NOT_STOP
 from workers.policy.integrity.rollback import abandon_states
 from workers.policy.machine import decide_group
-from workers.policy.model.actions import LaunchGeneration
+from workers.policy.model.actions import CheckpointSaved, CheckpointVerified, LaunchGeneration, VerifyCheckpoint
 from workers.policy.model.causes import FailureCause
-from workers.policy.model.checkpoint_actions import CheckpointSaved, CheckpointVerified, VerifyCheckpoint
 from workers.policy.model.group import Group
 from workers.policy.model.group_phase import describe_phase
 from workers.policy.model.group_state import EndRequest

@@ -41,7 +41,7 @@ from workers.policy.model.group import Group, new_group
 from workers.policy.model.group_phase import describe_phase
 from workers.policy.model.observation import AGENT_LOST_S, AGENT_PAUSED_S, AgentObservation, GroupObservation
 from workers.policy.model.states import State, Stopping, Training
-from workers.policy.recovery.rank_failures import REAL_CAUSE_S
+from workers.policy.recovery.rank_watch import REAL_CAUSE_S
 
 
 def missing(seconds: float, **changes: Any) -> GroupObservation:

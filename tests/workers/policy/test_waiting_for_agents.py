@@ -12,7 +12,7 @@ from workers.contract.agent_messages import OutputsResult
 from workers.contract.messages import FailureClass, Outcome
 from workers.policy.machine import decide_group
 from workers.policy.model.states import Ended, Ending, Gathering, Launching, Need, Saving, State, Stopping, Training
-from workers.policy.recovery.completion import FILES_S
+from workers.policy.recovery.rank_watch import FILES_S
 from workers.policy.recovery.readiness import STOP_LIMIT_S
 
 OUTPUTS = {"model": "out/model"}

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from pydantic import ValidationError
 
-from orchestrator.jobs.spec.runtime import Runtime
+from orchestrator.jobs.spec.environment import Runtime
 from workers.preparation.container_engines import (
     AMD,
     NVIDIA,

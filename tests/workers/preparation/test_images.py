@@ -27,15 +27,14 @@ from tests.workers.local_group import coordinated
 from tests.workers.preparation.images import PREFIX, Podman, pack_python, serving_registry
 from tests.workers.preparation.index import serving_index
 from tests.workers.preparation.nodes import Node, job, output
-from workers.contract.execs import ExecOrder
 from workers.contract.group_spec import GroupSpec, InputSpec, RuntimeSpec
+from workers.contract.orders import ExecOrder
 from workers.contract.secrets import Secrets
 from workers.evidence.stacks import take_stacks
 from workers.preparation import cache
 from workers.preparation.container_engines import ENGINE, OPTIONS, PODMAN, ContainerEngine
 from workers.preparation.context import CannotPrepare, UnusableJob
-from workers.preparation.image import open_image
-from workers.preparation.image_pull import ImagePuller
+from workers.preparation.image import ImagePuller, open_image
 from workers.system.processes import clean_up_group
 
 pytestmark = pytest.mark.slow

@@ -24,8 +24,7 @@ from workers.contract.group_spec import GroupSpec, InputSpec
 from workers.contract.messages import FailureClass
 from workers.preparation import inputs
 from workers.preparation.context import CannotPrepare, ChangedInput, UnusableJob
-from workers.preparation.input_listing import encode_listing
-from workers.preparation.input_sources import open_input_source
+from workers.preparation.input_sources import encode_listing, open_input_source
 from workers.preparation.node import prepare_node
 
 FILES = {"a.txt": b"first", "empty": b"", "deep/er/b [1]*.bin": bytes(range(256)) * 999}

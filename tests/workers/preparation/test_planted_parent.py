@@ -13,9 +13,9 @@ from tests.workers.preparation.nodes import Node, job
 from workers.contract.messages import Origin
 from workers.coordinator.checkpoint_listing import read_origin
 from workers.preparation.container_engines import APPTAINER, ContainerEngine
-from workers.preparation.image_pull import PIN, ImagePuller
-from workers.storage.owner import Fenced
-from workers.system.file_rights import FileUser, file_rights_of
+from workers.preparation.image import PIN, ImagePuller
+from workers.storage.records import Fenced
+from workers.system.unix_users import FileUser, file_rights_of
 
 pytestmark = needs_root
 STRANGER = 4242

@@ -8,11 +8,11 @@ import threading
 from collections.abc import Iterator
 from pathlib import Path
 
+from workers.replication.parity_file import serve_stripes
 from workers.replication.parity_rebuild import serve_parity
-from workers.replication.peer_server import PeerServer
+from workers.replication.peer_port import PeerServer
 from workers.replication.resize_shares import serve_pieces
 from workers.replication.sources import MemorySource, serve_snapshots
-from workers.replication.stripes import serve_stripes
 
 
 @contextlib.contextmanager

@@ -17,8 +17,8 @@ import pytest
 
 from keepstep.protocol.peer_address import PeerAddress
 from keepstep.protocol.rank_config import RankPosition
-from keepstep.snapshot.formats.blocks import BLOCK
-from keepstep.snapshot.formats.slots import HEADER, SlotHeader, list_snapshots, read_header, slot_path
+from keepstep.snapshot.layout import BLOCK
+from keepstep.snapshot.slots import HEADER, SlotHeader, list_snapshots, read_header, slot_path
 from keepstep.snapshot.writing.writer import SnapshotWriter
 from keepstep.state.tree import StateError
 from tests.keepstep.peer_nodes import flip

@@ -7,14 +7,14 @@ from pathlib import Path
 
 import pytest
 
-from keepstep.snapshot.formats.slots import SectionKind, copy_path, read_header
-from keepstep.snapshot.reading.reader import open_copies
+from keepstep.snapshot.reader import open_copies
+from keepstep.snapshot.slots import SectionKind, copy_path, read_header
 from tests.keepstep.conftest import shm as shm  # a fixture
 from tests.keepstep.peer_nodes import own, recover, send_own, shared, trained
 from tests.keepstep.restored import copied
 from tests.workers.make import NOW, group
 from workers.policy.model.states import Restoring
-from workers.replication.copies import convert_slots_to_copies, drop_reassigned_copies, prune_copies
+from workers.replication.sources import convert_slots_to_copies, drop_reassigned_copies, prune_copies
 
 
 @pytest.mark.parametrize("memory", ["sound", "damaged", "empty"])

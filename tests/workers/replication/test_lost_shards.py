@@ -15,18 +15,18 @@ from safetensors.numpy import load_file
 
 from keepstep.protocol.reasons import EventReason
 from keepstep.protocol.report import Source
-from keepstep.snapshot.formats.checkpoint_format import rank_file
-from keepstep.snapshot.formats.slots import iter_headers
+from keepstep.snapshot.checkpoint_format import rank_file
+from keepstep.snapshot.slots import iter_headers
 from tests.workers.local_agents import led_spec
 from tests.workers.replication.ports import flip
 from workers.agent.actor import Agent
 from workers.checkpoint.catalog import verify_checkpoint
-from workers.contract.assignment import Assignment, EndOrder
+from workers.contract.group_spec import Assignment, EndOrder
 from workers.contract.messages import NodePlace
 from workers.contract.secrets import Secrets
 from workers.policy.model.states import Ended
-from workers.replication.copies import list_copies
 from workers.replication.parity_file import list_held_parity
+from workers.replication.sources import list_copies
 
 if TYPE_CHECKING:
     from tests.workers.local_group import Group

@@ -17,17 +17,17 @@ import pytest
 
 from keepstep.protocol.peer_address import PeerAddress
 from keepstep.protocol.rank_config import RankPosition
-from keepstep.snapshot.formats.blocks import BLOCK
-from keepstep.snapshot.formats.slots import SectionKind, SlotSection, iter_headers
+from keepstep.snapshot.layout import BLOCK
+from keepstep.snapshot.slots import SectionKind, SlotSection, iter_headers
 from keepstep.snapshot.writing.writer import SnapshotWriter
 from keepstep.state.tree import StateError
 from tests.workers.replication.ports import flip, listening
 from workers.contract.agent_messages import HeldParity, ParityMember
-from workers.replication import pacing
-from workers.replication.channel import PeerChannel
+from workers.replication import parity as pacing
 from workers.replication.parity import BATCH_ROWS, SCRUB, ParityWriter
 from workers.replication.parity_file import HEAD, ParityHeader, drop_parity, iter_parity_files, list_held_parity, row_offset
 from workers.replication.parity_rebuild import ParitySource
+from workers.replication.peer_port import PeerChannel
 from workers.replication.sources import PeerSource, SectionAddress, SnapshotSource, section_size
 from workers.system.background import start_thread
 

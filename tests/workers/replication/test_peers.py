@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 
 from keepstep.protocol.report import Source
-from keepstep.snapshot.formats.slots import SectionKind, copy_path
+from keepstep.snapshot.slots import SectionKind, copy_path
 from tests.keepstep.conftest import shm as shm  # a fixture
 from tests.keepstep.peer_nodes import Node, own, recover, send_own, shared, trained
-from workers.replication.copies import list_copies, prune_copies
+from workers.replication.sources import list_copies, prune_copies
 
 
 @pytest.fixture(params=["verified at the stop", "verified after the launch"])

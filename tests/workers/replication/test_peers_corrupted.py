@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from keepstep.snapshot.formats.slots import read_header
+from keepstep.snapshot.slots import read_header
 from tests.keepstep.conftest import shm as shm  # a fixture
 from tests.keepstep.peer_nodes import PER_NODE, Node, recover, trained
 

@@ -16,8 +16,8 @@ import pytest
 from keepstep.protocol.rank_config import RankPosition
 from keepstep.protocol.report import Source
 from keepstep.run.stages.restore import resize_stages
-from keepstep.snapshot.formats.slots import SectionKind, copy_path
-from keepstep.snapshot.reading.reader import open_copies
+from keepstep.snapshot.reader import open_copies
+from keepstep.snapshot.slots import SectionKind, copy_path
 from keepstep.snapshot.writing.writer import SnapshotWriter
 from keepstep.state.parts import get_random_state
 from keepstep.state.rank_local import RankLocalState
@@ -35,9 +35,9 @@ from workers.contract.agent_messages import RestoreOrder
 from workers.policy.model.actions import StageCheckpoint
 from workers.policy.model.states import Restoring
 from workers.replication import resize_shares
-from workers.replication.channel import PeerChannel
-from workers.replication.copies import convert_slots_to_copies
+from workers.replication.peer_port import PeerChannel
 from workers.replication.resize_shares import PieceRelay
+from workers.replication.sources import convert_slots_to_copies
 
 WHOLE = np.arange(24 * 65536, dtype=np.int32).reshape(24, -1)  # 6 MiB
 SLACK = 50_000  # bytes of descriptions and headers

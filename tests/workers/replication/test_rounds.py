@@ -12,21 +12,21 @@ from types import SimpleNamespace
 import psutil
 import pytest
 
+from keepstep.protocol.node_files import RoundFiles, RoundVerdict
 from keepstep.protocol.reasons import EventReason
 from keepstep.protocol.report import Source
-from keepstep.protocol.round_files import RoundFiles, RoundVerdict
-from keepstep.snapshot.formats.slots import SectionKind, list_snapshots
+from keepstep.snapshot.slots import SectionKind, list_snapshots
 from keepstep.state.tree import StateError
-from keepstep.system import free_memory
+from keepstep.system import resource_limits
 from tests.keepstep.local_runs import flip_in_slot
 from tests.workers.local_agents import Led, led, led_spec
 from workers.contract.agent_messages import RestoreOrder
 from workers.contract.messages import FailureClass, SafeSteps
-from workers.network.interfaces import STATE_INTERFACE
 from workers.replication import round_rules, rounds
-from workers.replication.channel import PeerChannel
 from workers.replication.parity_file import list_held_parity
+from workers.replication.peer_port import PeerChannel
 from workers.replication.round_rules import RoundRequest, RoundResponse
+from workers.system.network import STATE_INTERFACE
 
 pytestmark = pytest.mark.exhaustive
 
@@ -142,7 +142,7 @@ def test_without_room_for_parity_steps_become_safe_without_it_and_the_user_hears
     """The agents see room for a second slot or for parity, but not for both."""
     monkeypatch.setattr(rounds, "RETRY_PARITY_S", 0.01)
     (tmp_path / "meminfo").write_text(f"MemAvailable: {int(2.5 * LARGE * 8) // 1024} kB")
-    monkeypatch.setattr(free_memory, "MEMINFO", tmp_path / "meminfo")
+    monkeypatch.setattr(resource_limits, "MEMINFO", tmp_path / "meminfo")
 
     async def test(job: Job) -> None:
         for _ in range(3):

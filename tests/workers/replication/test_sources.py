@@ -13,14 +13,13 @@ import numpy as np
 import pytest
 
 from keepstep.protocol.rank_config import RankPosition
-from keepstep.snapshot.formats.blocks import BLOCK
-from keepstep.snapshot.formats.slots import SectionKind, open_slot, slot_path
+from keepstep.snapshot.layout import BLOCK
+from keepstep.snapshot.slots import SectionKind, open_slot, slot_path
 from keepstep.snapshot.writing.writer import SnapshotWriter
 from keepstep.state.tree import StateError
 from tests.workers.replication.ports import listening
-from workers.replication import peer_server as ports
-from workers.replication.channel import PeerChannel
-from workers.replication.handshake import GREETING, NONCE, PROOF
+from workers.replication import peer_port as ports
+from workers.replication.peer_port import GREETING, NONCE, PROOF, PeerChannel
 from workers.replication.sources import PeerSource, ReadRange, SectionAddress, SnapshotSource, section_size
 
 OWN = SectionAddress(step=7, world_size=2, rank=1, part=SectionKind.OWN)

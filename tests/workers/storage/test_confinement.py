@@ -14,12 +14,10 @@ import pytest
 from tests.users import NOBODY, needs_root
 from tests.workers.make import spec
 from workers.files.outputs import BadOutputError, list_outputs
-from workers.logs.parts import PART_BYTES, LogParts
-from workers.logs.retention import remove_old_logs
+from workers.logs.parts import PART_BYTES, LogParts, remove_old_logs
 from workers.storage.folders import LocalFolder, Untrusted
 from workers.system.descriptors import FOLDER_HANDLE, closing_fd, walk_bottom_up
-from workers.system.file_rights import FileUser, file_rights_of
-from workers.system.unix_users import hand_over_folder
+from workers.system.unix_users import FileUser, file_rights_of, hand_over_folder
 
 
 @pytest.fixture

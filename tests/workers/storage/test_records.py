@@ -10,7 +10,7 @@ from keepstep.protocol.reasons import Reason
 from tests.workers.make import ended
 from workers.contract.health import NodeFault
 from workers.contract.messages import GroupPhase, GroupReport, NodeReport, Outcome, RunEnded
-from workers.storage.outcome import LAST_REPORT, read_last_report, read_outcome, write_last_report, write_outcome
+from workers.storage.records import LAST_REPORT, read_last_report, read_outcome, write_last_report, write_outcome
 
 
 @pytest.mark.parametrize(("at", "valid"), [(1.8e9, True), (None, True), (1e30, False), (-1e30, False)])

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from workers.health.inspector import describe_withheld
+from workers.health.admission import describe_withheld
 from workers.system.inherited_variables import INHERIT_ENV, list_withheld
 
 SETTINGS = """PATH LD_LIBRARY_PATH NCCL_IB_HCA NCCL_IB_PKEY UCX_TLS FI_EFA_USE_DEVICE_RDMA OFI_NCCL_PROTOCOL GLOO_SOCKET_IFNAME

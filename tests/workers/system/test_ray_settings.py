@@ -10,7 +10,7 @@ import sys
 SPOILED = """
 import json, os, resource
 from pathlib import Path
-from workers.system.ray_settings import copy_parent_settings
+from workers.system.ray_workers import copy_parent_settings
 
 def seen():
     return [Path("/proc/self/oom_score_adj").read_text().strip(), os.nice(0), resource.getrlimit(resource.RLIMIT_NOFILE)[0]]

@@ -6,9 +6,8 @@ import socket
 
 import pytest
 
-from workers.network import tcp_ports
-from workers.network.interfaces import find_interface
-from workers.network.tcp_ports import BLOCK, FIRST, OUTGOING, PortBlock, ReservedPorts, list_port_blocks
+from workers.system import network
+from workers.system.network import BLOCK, FIRST, OUTGOING, PortBlock, ReservedPorts, find_interface, list_port_blocks
 
 HOST = "127.0.0.1"
 
@@ -22,7 +21,7 @@ def test_no_port_of_a_block_is_used_for_outgoing_connections(low: int, high: int
 
 
 def test_jobs_never_share_a_block(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(tcp_ports, "list_port_blocks", lambda *_: [21_008 + n * BLOCK for n in range(3)])
+    monkeypatch.setattr(network, "list_port_blocks", lambda *_: [21_008 + n * BLOCK for n in range(3)])
     held = [PortBlock(HOST) for _ in range(3)]
     low, high = map(int, OUTGOING.read_text().split())
     try:
@@ -40,7 +39,7 @@ def test_jobs_never_share_a_block(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_a_block_with_a_port_in_use_is_skipped(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(tcp_ports, "list_port_blocks", lambda *_: [22_000, 22_000 + BLOCK])
+    monkeypatch.setattr(network, "list_port_blocks", lambda *_: [22_000, 22_000 + BLOCK])
     with socket.create_server((HOST, 22_000 + 5)):
         block = PortBlock(HOST)
         assert block.port == 22_000 + BLOCK

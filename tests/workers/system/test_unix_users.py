@@ -17,7 +17,7 @@ from workers.system.unix_users import UserSwitchError, device_groups, make_accou
 
 SWITCHES = """
 import json, os, pwd, fsspec.config
-from workers.launchers.rank_environment import node_environment
+from workers.agent.ranks.rank_environment import node_environment
 from workers.system.unix_users import switch_user
 switch_user(pwd.struct_passwd(("daemon", "x", 1, 1, "", "/home/of-the-job", "")))
 env = node_environment(os.environ)

@@ -21,8 +21,8 @@ import termios
 import threading
 from io import FileIO
 
-from keepstep.common.validation.limits import EXEC_LEASE_S as LEASE_S
-from keepstep.common.validation.secret_masking import EchoStreamMasker, SecretMask, StreamMasker
+from keepstep.common.secrets import EchoStreamMasker, SecretMask, StreamMasker
+from keepstep.common.validation import EXEC_LEASE_S as LEASE_S
 from keepstep.launcher.launcher import START_SCRIPT
 from keepstep.protocol.messages import (
     MESSAGE_BYTES,
@@ -36,8 +36,8 @@ from workers.agent.node_context import NodeContext
 from workers.agent.ranks.job_environment import JobEnvironment
 from workers.agent.ranks.launcher_client import LauncherClient
 from workers.agent.ranks.port_forwarding import PortSession
-from workers.contract.execs import CHUNK_BYTES, WAIT_S, ExecInput, ExecOrder, ExecOutput, Terminal
-from workers.launchers.rank_environment import exec_environment
+from workers.agent.ranks.rank_environment import exec_environment
+from workers.contract.orders import CHUNK_BYTES, WAIT_S, ExecInput, ExecOrder, ExecOutput, Terminal
 
 MAX_EXECS = 16  # of one job on one node
 CUT_SHORT_EXIT_CODE = 125  # the exit code if the command's own is unknown

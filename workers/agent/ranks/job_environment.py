@@ -6,21 +6,21 @@ import os
 from dataclasses import replace
 from pathlib import Path
 
-from keepstep.common.validation.env_expansion import VariableExpansion
-from keepstep.common.validation.secret_detection import find_secrets
+from keepstep.common.env_expansion import VariableExpansion
+from keepstep.common.secrets import find_secrets
 from keepstep.protocol.messages import StartRank
 from keepstep.protocol.reasons import EventReason
-from keepstep.system.accelerators.confinement import confine_variables
 from keepstep.system.accelerators.nccl_config import configures_interface
+from keepstep.system.accelerators.vendors import confine_variables
 from workers.agent.node_context import NodeContext
-from workers.contract.agent_messages import LaunchOrder
-from workers.contract.secrets import Secrets
-from workers.launchers.rank_environment import (
+from workers.agent.ranks.rank_environment import (
     expand_for_rank,
     launcher_environment,
     node_environment,
     rank_environment,
 )
+from workers.contract.agent_messages import LaunchOrder
+from workers.contract.secrets import Secrets
 from workers.preparation.runtime import PreparedRuntime
 from workers.preparation.working_dir import saved_folder, trust_repository
 

@@ -12,7 +12,7 @@ import os
 from glob import glob
 from ipaddress import IPv6Address
 
-from keepstep.common.network.tunnel import Tunnel
+from keepstep.common.tunnel import Tunnel
 from keepstep.system.process_tree import list_descendants
 from keepstep.system.tcp_sockets import (
     LISTEN,
@@ -21,7 +21,7 @@ from keepstep.system.tcp_sockets import (
     is_own_address,
     iter_tcp_sockets,
 )
-from workers.contract.execs import CHUNK_BYTES, ExecInput, ExecOutput
+from workers.contract.orders import CHUNK_BYTES, ExecInput, ExecOutput
 from workers.system.background import run_in_thread
 from workers.system.processes import list_group_processes
 

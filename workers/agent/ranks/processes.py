@@ -34,13 +34,13 @@ from workers.contract.agent_messages import LaunchOrder, MergedVerdict
 from workers.contract.messages import RankReport, RankState
 from workers.evidence.stacks import StackCollector
 from workers.logs.capture import LogPump, log_name
-from workers.logs.fatal_lines import FatalLineBuffer
 from workers.logs.object_store import RemoteLogs
-from workers.network.tcp_ports import ReservedPorts
+from workers.logs.parsing import FatalLineBuffer
 from workers.policy.integrity.verification import merge_verdicts
 from workers.preparation.working_dir import saved_folder
 from workers.storage.folders import local_path
-from workers.system.process_limits import read_reached_limit
+from workers.system.job_limits import read_reached_limit
+from workers.system.network import ReservedPorts
 
 LOG_FLUSH_S = 5.0  # at shutdown, for storage to accept the last output
 NOTE_CHARACTERS = 4000

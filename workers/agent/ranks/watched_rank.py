@@ -11,12 +11,11 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from keepstep.protocol.node_files import NodeFiles, read_rank_json
-from keepstep.protocol.protection import ProtectionReport
-from keepstep.protocol.report import ErrorReport, RankPhase
+from keepstep.protocol.report import ErrorReport, ProtectionReport, RankPhase
 from keepstep.protocol.status_page import KILLED, StatusPage, StatusView, TrainingProcess
 from keepstep.protocol.verification import read_verdict
 from keepstep.run.claim import NestedLauncher
-from keepstep.run.reporting.errors import read_error
+from keepstep.run.errors import read_error
 from keepstep.system.process_tree import read_process_state
 from workers.agent.ranks.rank_reports import (
     StepTimeWindow,
@@ -27,7 +26,7 @@ from workers.agent.ranks.rank_reports import (
 from workers.contract.agent_messages import LaunchOrder, MergedVerdict
 from workers.contract.messages import RankReport, RankState
 from workers.evidence.liveness import LivenessTracker
-from workers.logs.fatal_lines import FatalLineBuffer
+from workers.logs.parsing import FatalLineBuffer
 from workers.system.disks import describe_full_disks
 
 SUCCESS_TAIL_CHARACTERS = 1000  # of the last output of a rank that exits with code 0

@@ -1,32 +1,140 @@
 """The training state in a node's memory, from the stop of one generation to the next restore.
 
-Besides its own ranks' snapshots, a node holds *copies* of other ranks' snapshots, and *parity*, an
-XOR from which a lost node's state can be rebuilt. The *survey* lists all these after a stop.
+Besides its own ranks' snapshots, a node holds *copies* of other ranks' snapshots, and parity. The
+*survey* lists all these after a stop. It verifies only small snapshots. A large one is verified if
+it is chosen, while the ranks start.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import asyncio
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
 
+from keepstep.protocol.reasons import EventReason
 from keepstep.protocol.report import Source
-from keepstep.snapshot.formats.slots import discard_newer
+from keepstep.protocol.verification import RankDigests, SketchHeader, group_ranks, read_digests
+from keepstep.snapshot.slots import (
+    StoredSnapshot,
+    discard_newer,
+    list_snapshots,
+    pinned_steps,
+    unpin_snapshots,
+)
 from workers.agent.node_context import NodeContext
 from workers.agent.state.redundancy import RedundancyManager
 from workers.agent.state.share_writer import ShareWriter
-from workers.agent.state.snapshot_survey import SnapshotSurvey
-from workers.agent.state.staging import CheckpointStager
-from workers.agent.state.state_fetch import StateFetch
-from workers.contract.agent_messages import LaunchOrder
-from workers.replication.copies import drop_reassigned_copies, prune_copies
+from workers.agent.state.state_fetch import CheckpointStager, StateFetch
+from workers.contract.agent_messages import HeldParity, LaunchOrder, SnapshotCopy
 from workers.replication.parity import ParityWriter
+from workers.replication.parity_file import list_held_parity, serve_stripes
 from workers.replication.parity_rebuild import serve_parity
-from workers.replication.peer_server import PeerServer
+from workers.replication.peer_port import PeerServer
 from workers.replication.resize_shares import PieceRelay, serve_pieces
 from workers.replication.rounds import serve_rounds
-from workers.replication.sketches import serve_sketches
-from workers.replication.sources import MemorySource, serve_snapshots
-from workers.replication.stripes import serve_stripes
+from workers.replication.sketches import list_sketches, serve_sketches
+from workers.replication.sources import (
+    MemorySource,
+    convert_slots_to_copies,
+    drop_reassigned_copies,
+    list_copies,
+    prune_copies,
+    serve_snapshots,
+)
 from workers.system.background import ProgressClock
+from workers.system.private_files import is_own_folder
+
+# Such a snapshot takes no longer to verify than an order takes to arrive.
+SMALL_SNAPSHOT_BYTES = 16 << 20
+
+
+@dataclass
+class SnapshotSurvey:
+    """Lists the snapshots, copies, parity and sketches that a node holds.
+
+    ``generation``: the newest one that has certainly ended, and whose snapshots were listed.
+    """
+
+    shm: Path
+    ranks: Sequence[int]  # of this node
+    world_size: int
+    generation: int
+    own_snapshots: tuple[StoredSnapshot, ...] = ()
+    copies: tuple[SnapshotCopy, ...] = ()
+    parity: tuple[HeldParity, ...] = ()
+    sketches: tuple[SketchHeader, ...] = ()
+    pinned: dict[int, int] = field(default_factory=dict)  # rank -> step
+
+    def _list_ranks(self) -> list[int]:
+        """Return the node's ranks, and those that it may have had before nodes changed."""
+        return sorted({*self.ranks, *(copy.rank for copy in self.copies if copy.whole)})
+
+    def read_replicas(self) -> RankDigests:
+        """Return the digests of the replicated state, each with the ranks that have it."""
+        return group_ranks(
+            (digest, rank) for rank in self._list_ranks() for digest in read_digests(self.shm, rank)
+        )
+
+    def read_pins(self) -> bool:
+        """Read which snapshots are pinned. Returns whether that has changed."""
+        pins = pinned_steps(self.shm, self.ranks) if is_own_folder(self.shm.parent) else {}
+        before = self.pinned
+        self.pinned = {rank: step for rank, step in pins.items() if step is not None}
+        return self.pinned != before
+
+    async def take(self, generation: int, saving: int | None) -> None:
+        """List the snapshots that ``generation`` left, and unpin them.
+
+        ``saving``: the step that a checkpoint is being written from, which stays pinned.
+        """
+        # If a cleanup script has removed our folder in /dev/shm, another user may have taken its
+        # name, and planted snapshots. Then we report none.
+        if not is_own_folder(self.shm.parent):
+            self.clear()
+            self.pinned = {}
+            self.generation = generation
+            return
+        snapshots = await asyncio.to_thread(self._organize_snapshots)
+        for snapshot in snapshots:
+            if snapshot.pinned and snapshot.step != saving:
+                unpin_snapshots(self.shm, self.ranks, snapshot.step)
+        # Replace the previous survey. ``self.pinned`` only caches the pins for the agent's status,
+        # so clearing it unpins nothing.
+        copies = list_copies(self.shm)
+        parity = list_held_parity(self.shm)
+        self.pinned = {}
+        self.own_snapshots = tuple(snapshots)
+        self.copies = copies
+        self.parity = parity
+        self.sketches = list_sketches(self.shm, self._list_ranks())
+        self.generation = generation  # last, because the node counts as stopped from now on
+
+    def _organize_snapshots(self) -> list[StoredSnapshot]:
+        """Turn what belongs to other ranks into copies, and return our own ranks' snapshots.
+
+        Only small snapshots are verified here.
+        """
+        convert_slots_to_copies(self.shm, self.ranks, self.world_size)
+        return list_snapshots(
+            self.shm, self.ranks, lambda header: header.end <= SMALL_SNAPSHOT_BYTES
+        )
+
+    def describe_damaged(self) -> list[tuple[int, EventReason, str]]:
+        """Return (rank, reason, sentence) for each damaged snapshot."""
+        notes = []
+        for snapshot in self.own_snapshots:
+            if snapshot.problem:
+                text = f"the snapshot of step {snapshot.step} is damaged: {snapshot.problem}"
+                notes.append((snapshot.rank, EventReason.STATE_UNUSABLE, text))
+        return notes
+
+    def clear(self) -> None:
+        """Forget everything, because ranks are about to overwrite it."""
+        self.own_snapshots = ()
+        self.copies = ()
+        self.parity = ()
+        self.sketches = ()
 
 
 class NodeSnapshots:

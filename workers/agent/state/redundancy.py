@@ -12,9 +12,9 @@ import time
 from collections.abc import Callable
 from dataclasses import replace
 
+from keepstep.protocol.node_files import RoundFiles
 from keepstep.protocol.reasons import EventReason
-from keepstep.protocol.round_files import RoundFiles
-from keepstep.snapshot.formats.slots import iter_headers
+from keepstep.snapshot.slots import iter_headers
 from workers.agent.node_context import NodeContext
 from workers.agent.ranks.processes import RankProcesses
 from workers.contract.agent_messages import LaunchOrder

@@ -16,18 +16,18 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from keepstep.snapshot.formats.checkpoint_format import FOLDER, FileEntry, NodeShare, folder_name
-from keepstep.snapshot.formats.slots import iter_headers
+from keepstep.snapshot.checkpoint_format import FOLDER, FileEntry, NodeShare, folder_name
+from keepstep.snapshot.slots import iter_headers
 from keepstep.state.tree import StateError
 from workers.agent.state.state_fetch import build_fetch_request
 from workers.checkpoint.catalog import verify_checkpoint
-from workers.checkpoint.sketches import store_sketches
 from workers.checkpoint.writer import write_share
 from workers.contract.agent_messages import CheckpointProblem, FetchPlan
 from workers.contract.group_spec import GroupSpec
 from workers.contract.messages import SaveProgress
 from workers.contract.orders import WriteShare
 from workers.replication.fetcher import SnapshotFetcher
+from workers.replication.sketches import store_sketches
 from workers.system.background import BoundedExecutor, run_in_thread, start_thread
 
 MAX_HANGING = 2  # abandoned writes that still wait for storage

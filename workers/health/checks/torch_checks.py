@@ -24,7 +24,7 @@ from workers.health.checks.known_results import (
     make_test_matrix,
     verify_product,
 )
-from workers.network.interfaces import find_interface
+from workers.system.network import find_interface
 
 BATCH = 256  # products at once, of 1 MB each; enough to fill all cores of a GPU
 REPEATS = 5

@@ -1,23 +1,81 @@
-"""Polls a device, which is this machine or a recording.
+"""Polls a device, which is this machine or a recording, and records this machine.
 
-Both go through the same child processes, deadlines and rules. A *probe* is such a child process.
-Its *reading* has values by signal, such as "gpu", and subject, such as one GPU. Signals of the
-whole node have the subject "". XIDs are NVIDIA's GPU errors, which appear in the kernel log.
+Both kinds go through the same child processes, deadlines and rules. A probe is such a child
+process. Its reading has values by signal, such as "gpu", and subject, such as one GPU. Signals of
+the whole node have the subject "".
+
+The kernel log has the XIDs, NVIDIA's GPU errors. Reading it never blocks, so it needs no child.
 """
 
 from __future__ import annotations
 
+import os
+import re
+import time
+from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
 from keepstep.system.accelerators.vendors import detect_vendor
+from workers.health import signals
 from workers.health.child_client import IsolatedProbe
-from workers.health.probes.kernel_log import KernelLog
-from workers.health.recording import PlaybackState
+from workers.health.recording import WHOLE_NODE, PlaybackState, make_merge_patch
+from workers.health.rules import HealthConfig, passes_all_tests
 from workers.health.signals import PROBES, ProbeReading
 from workers.health.tracking import HealthPoll, KernelLogLine
 from workers.system.clock import seconds_since_boot
 from workers.system.processes import SHM, TMP
+
+RECORD_BYTES = 8192  # the kernel refuses a read that is too short for a record
+RECORDS_PER_POLL = 20_000
+# Priority, number, microseconds since boot, flags; text.
+_RECORD = re.compile(r"^\d+,(\d+),(\d+),[^;\n]*;(.*)", re.MULTILINE)
+
+
+class KernelLog:
+    """Follows the kernel log in /dev/kmsg."""
+
+    def __init__(self) -> None:
+        self._descriptor: int | None = None
+
+    def read(self) -> list[KernelLogLine]:
+        """Return the lines since the last call; at first, all that the kernel still has.
+
+        Raises OSError.
+        """
+        if self._descriptor is None:
+            self._descriptor = os.open("/dev/kmsg", os.O_RDONLY | os.O_NONBLOCK)
+        records = []
+        for _ in range(RECORDS_PER_POLL):
+            try:
+                records.append(os.read(self._descriptor, RECORD_BYTES))
+            except BrokenPipeError:
+                # The kernel overwrote unread records, and continues with its oldest.
+                continue
+            except BlockingIOError:
+                break
+            if not records[-1]:
+                # Some containers put /dev/null there.
+                raise OSError("/dev/kmsg is not the kernel's log")
+        return parse_kmsg(b"".join(records), time.monotonic())
+
+    def close(self) -> None:
+        if self._descriptor is not None:
+            os.close(self._descriptor)
+            self._descriptor = None
+
+
+def parse_kmsg(records: bytes, now: float) -> list[KernelLogLine]:
+    """Return the lines in records of /dev/kmsg.
+
+    ``now``: monotonic, like the kernel's timestamps.
+    """
+    return [
+        KernelLogLine(int(number), age_s=now - int(microseconds) / 1e6, text=text)
+        for number, microseconds, text in _RECORD.findall(records.decode(errors="replace"))
+    ]
+
 
 WAIT_S = 1.0  # for each probe; a later answer counts for the next poll
 IDLE_MEMORY_PERCENT = 5  # in a container, NVML does not list the processes of other containers
@@ -154,7 +212,7 @@ class RealDevice(MonitoredDevice):
             self._events_probe.close()
             self._events_error = self._events_error or ""
             return []
-        reading = self._events_probe.read(WAIT_S, "probes.xid_events.read_xids")
+        reading = self._events_probe.read(WAIT_S, "probes.nvml.read_xids")
         answer = reading.get("events", {}).get("")
         if not answer:  # the probe is slow, or has failed
             self._events_error = self._events_probe.status.get("error") or self._events_error
@@ -220,3 +278,61 @@ class RecordedDevice(MonitoredDevice):
             # failed, because the log names GPUs only by address.
             moment.lines if self._has_tried_gpus else None,
         )
+
+
+def record_device(config: HealthConfig, seconds: float) -> Iterator[dict[str, Any]]:
+    """Yield a frame for each poll that finds a change.
+
+    A frame has its time, and either the changed values or one line of the kernel log. Polls for
+    ``seconds``, and at least until every probe has had its chance.
+    """
+    previous_values: dict[str, Any] = {"hanging_probes": []}
+    began = time.monotonic()
+    elapsed_s = 0.0
+    with closing(RealDevice(config.probe_timeout_seconds)) as device:
+        while True:
+            poll = device.poll(time.time())
+            lines = [line for line in poll.lines or () if _is_read_by_a_rule(line, config)]
+            # A kernel line is dated to when it was logged, not to this poll.
+            yield from (
+                {"at": round(elapsed_s - line.age_s, 1), "kernel": [line.text]} for line in lines
+            )
+            values = previous_values | _as_frame(device.latest)
+            changes = make_merge_patch(previous_values, values)
+            if changes:
+                yield {"at": round(elapsed_s, 1), **changes}
+            if elapsed_s >= seconds and device.is_complete:
+                return
+            time.sleep(min(config.poll_seconds, max(0.1, seconds - elapsed_s)))
+            previous_values = values
+            elapsed_s = time.monotonic() - began
+
+
+def _as_frame(reading: signals.ProbeReading) -> dict[str, Any]:
+    """Return a reading in the form that a recording's file has.
+
+    A reading is {signal: {subject: values}}, where a subject is a GPU, for example. A signal of the
+    whole node has only the subject "", so the frame omits that level. The signal "probe" describes
+    the probes themselves, and the frame only names those that have timed out.
+    """
+    frame: dict[str, Any] = {
+        name: subjects[""] if name in WHOLE_NODE else subjects
+        for name, subjects in reading.items()
+        if name != "probe"
+    }
+    if "gpu" in frame:
+        frame["gpu"] = {int(index): values for index, values in frame["gpu"].items()}
+    return frame | {
+        "hanging_probes": [
+            probe["name"] for probe in reading["probe"].values() if probe.get("timeouts")
+        ]
+    }
+
+
+def _is_read_by_a_rule(line: KernelLogLine, config: HealthConfig) -> bool:
+    """Return whether a rule reacts to this line. We record no other, as it may be private."""
+    signal = signals.parse_log_signal(line.text, slots=())
+    return any(
+        rule.signal == signal.name and passes_all_tests(signal, rule.when)
+        for rule in config.rules.values()
+    )

@@ -2,12 +2,11 @@
 
 A hang is certain if a process is stopped, or if every rank waits for something that cannot come:
 other ranks in a collective, a lock, or a file on an idle machine. A rank that works, sleeps or
-waits for a reply may continue, so only the job's time limit ends it. On GPUs, only PyTorch's flight
-recorder proves a wait, because waiting ranks look busy and computing ranks may look idle.
+waits for a reply may continue, so only the job's time limit ends it.
 
-In a rank's stacks, ``main_process`` is its main process, ``pending_collective`` the collective that
-it waits in, and ``is_active`` whether a process used the CPU or moved data while it was observed. A
-drill is a fault that is injected on purpose.
+On GPUs, waiting ranks look busy and computing ranks may look idle, so only PyTorch's flight
+recorder proves a wait. A pending collective proves nothing by itself: the CPU queues it and goes
+on, and the GPU may compute for minutes before it gets there.
 """
 
 from __future__ import annotations
@@ -15,18 +14,17 @@ from __future__ import annotations
 import math
 import sys
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
 from typing import NamedTuple
 
-from keepstep.common.formatting.units import format_duration
+from keepstep.common.formatting import format_duration
 from keepstep.frameworks.registry import FRAMEWORKS
 from keepstep.protocol.report import RankPhase
 from workers.contract.agent_messages import KernelWait, ProcessStack, RankStacks
 from workers.contract.group_spec import GroupSpec
 from workers.contract.messages import FailureClass, RankReport
-from workers.policy.diagnosis.collective_waits import are_collectives_stuck, blame_by_collectives
 from workers.policy.diagnosis.verdict import FailureVerdict
 from workers.policy.model.causes import FailureCause
 
@@ -493,3 +491,89 @@ def _find_user_frame(stacks: Mapping[int, RankStacks], rank: RankReport) -> str 
     """Return the innermost frame of the user's own code in a rank, or None if it is unknown."""
     rank_stacks = stacks.get(rank.rank)
     return rank_stacks.main_process.place if rank_stacks is not None else None
+
+
+OVERDUE_S = 10.0
+# The least that a collective moves per second. Only sockets can be slower than the first rate, and
+# the node's counters show their traffic.
+ELEMENTS_PER_S = 25e6
+ELEMENTS_PER_S_WITH_TRAFFIC = 25e4
+
+
+def is_overdue(running_s: float, elements: int, traffic: bool) -> bool:
+    """Return whether a collective of this size should have ended.
+
+    ``traffic``: its node moves data.
+    """
+    elements_per_s = ELEMENTS_PER_S_WITH_TRAFFIC if traffic else ELEMENTS_PER_S
+    return running_s > OVERDUE_S + elements / elements_per_s
+
+
+def are_collectives_stuck(stacks: Collection[RankStacks]) -> bool:
+    """Return whether each pending collective is overdue, lacks a member, or is mismatched.
+
+    If every rank has one, that proves a hang. In a healthy job, all members have entered the oldest
+    one, and it is on time.
+    """
+    # By process group: the number of the last collective that all its members have entered.
+    entered_by_all: dict[str, int] = {}
+    for rank in stacks:
+        for group, number in rank.entered.items():
+            entered_by_all[group] = min(number, entered_by_all.get(group, number))
+    pending = {rank.pending_collective for rank in stacks if rank.pending_collective is not None}
+    operations = {(call.group, call.number, call.name) for call in pending}
+    name_counts = Counter((group, number) for group, number, _ in operations)
+    for call in pending:
+        lacks_member = call.number > entered_by_all.get(call.group, call.number)
+        # Ranks have called different operations under the same number.
+        is_mismatched = name_counts[call.group, call.number] > 1
+        if not (call.overdue or lacks_member or is_mismatched):
+            return False
+    return True
+
+
+def blame_by_collectives(stacks: Collection[RankStacks]) -> tuple[int | None, str] | None:
+    """Return the rank that holds up the others, or None for the rank if none stands out, and why.
+
+    Returns None altogether if no rank has a pending collective.
+
+    It tries three signs in turn: a rank has not entered a collective in which others wait, a single
+    rank waits in another collective than the rest, or a single rank's GPU has not reached the
+    collective that others have started.
+    """
+    pending = {
+        rank.rank: rank.pending_collective for rank in stacks if rank.pending_collective is not None
+    }
+    if not pending:
+        return None
+    oldest_first = sorted(pending.values(), key=lambda call: call.number)
+    newest_by_group = {call.group: call for call in oldest_first}
+    idle_ranks = [rank for rank in stacks if rank.pending_collective is None]
+    for idle in idle_ranks:
+        missed = [
+            newest_by_group[group]
+            for group, number in idle.entered.items()
+            if group in newest_by_group and number < newest_by_group[group].number
+        ]
+        if missed:
+            return idle.rank, f"it has not entered {missed[0]}, in which others wait"
+    rank_counts = Counter(map(str, pending.values()))
+    listed = ", ".join(f"{count} in {name}" for name, count in rank_counts.most_common(4))
+    # One rank is alone in its collective, while all others share one.
+    if len(rank_counts) == 2 and min(rank_counts.values()) == 1 and max(rank_counts.values()) > 1:
+        outlier = next(rank for rank, call in pending.items() if rank_counts[str(call)] == 1)
+        return outlier, f"it waits in a different collective than the others: {listed}"
+    started = {str(call) for call in pending.values() if call.started}
+    late_ranks = [
+        rank for rank, call in pending.items() if not call.started and str(call) in started
+    ]
+    if len(late_ranks) == 1:
+        return late_ranks[
+            0
+        ], f"its GPU has not reached {pending[late_ranks[0]]}, in which others wait"
+    if len(rank_counts) > 1:
+        return None, f"the ranks wait in different collectives: {listed}"
+    return (
+        None,
+        f"{next(iter(rank_counts))} does not finish, so a GPU or the network may have failed",
+    )

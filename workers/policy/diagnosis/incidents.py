@@ -14,7 +14,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from typing import Any
 
-from keepstep.common.formatting.units import format_duration, format_quantity, join_sentences
+from keepstep.common.formatting import format_duration, format_quantity, join_sentences
 from keepstep.protocol.reasons import EventReason
 from keepstep.protocol.report import Source
 from keepstep.protocol.verification import Verification

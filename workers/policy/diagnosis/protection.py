@@ -10,14 +10,14 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from keepstep.common.formatting.failure_cost import format_steps
-from keepstep.protocol.protection import (
+from keepstep.common.formatting import format_steps
+from keepstep.protocol.reasons import EventReason
+from keepstep.protocol.report import (
     ADD_RESUME,
     NEVER_RESTORES,
     ProtectionLevel,
     ProtectionReport,
 )
-from keepstep.protocol.reasons import EventReason
 from keepstep.protocol.sanitizing import quote_job_text
 from workers.contract.messages import FailureClass, RankReport
 from workers.policy.diagnosis.verdict import FailureVerdict

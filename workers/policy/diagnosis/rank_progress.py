@@ -18,9 +18,8 @@ from keepstep.protocol.report import RankPhase
 from workers.contract.agent_messages import AgentStatus
 from workers.contract.messages import RankReport
 from workers.policy.diagnosis.hang_proof import STOPPED, GroupSilence
-from workers.policy.heartbeats import heartbeat_s
 from workers.policy.model.group import Group
-from workers.policy.model.observation import GroupObservation
+from workers.policy.model.observation import GroupObservation, heartbeat_s
 
 EXIT_S = 5.0  # a rank whose script raised an exception has this long to exit
 QUIET_S = 1.0  # a script that has not called keepstep.start() by then reports no steps

@@ -23,8 +23,8 @@ from workers.policy.integrity.rollback import (
     roll_back,
     stop_ruined,
 )
+from workers.policy.model.actions import SaveCheckpoint
 from workers.policy.model.causes import FailureCause
-from workers.policy.model.checkpoint_actions import SaveCheckpoint
 from workers.policy.model.group import Group, Transition
 from workers.policy.model.observation import GroupObservation
 from workers.policy.model.states import Launching, Restoring, Saving

@@ -18,7 +18,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 
 from keepstep.protocol.reasons import EventReason, Reason
-from keepstep.protocol.replicas import ReplicaDigest
+from keepstep.protocol.verification import ReplicaDigest
 from workers.contract.messages import FailureClass, Outcome
 from workers.policy.diagnosis.verdict import FailureVerdict
 from workers.policy.integrity.rollback import (
@@ -27,16 +27,15 @@ from workers.policy.integrity.rollback import (
     roll_back,
     stop_without_saving,
 )
+from workers.policy.model.actions import DifferenceNamed, NameDifference
 from workers.policy.model.causes import FailureCause
-from workers.policy.model.checkpoint_actions import DifferenceNamed, NameDifference
 from workers.policy.model.group import Group, GroupDecision, Stop, wait
-from workers.policy.model.membership import GRANT_S
+from workers.policy.model.group_state import GRANT_S, ReplicaDifference
 from workers.policy.model.observation import (
     GroupObservation,
     list_responding_statuses,
     list_state_holders,
 )
-from workers.policy.model.replica_state import ReplicaDifference
 from workers.policy.model.states import Gathering, Stopping
 
 RanksByDigest = Mapping[ReplicaDigest, list[int]]  # of one step, with their ranks

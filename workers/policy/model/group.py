@@ -23,21 +23,20 @@ from workers.contract.messages import (
     ResumeResult,
 )
 from workers.contract.protection import ProtectionState
-from workers.policy.model.actions import CoordinatorAction
+from workers.policy.model.actions import CheckpointState, CoordinatorAction
 from workers.policy.model.causes import OUTAGE_CAUSES, FailureCause
-from workers.policy.model.checkpoint_actions import CheckpointState
 from workers.policy.model.group_state import (
     CheckpointInventory,
     EndRequest,
     EventLog,
     FailureHistory,
     Generation,
+    GroupMembership,
     RecoveryProgress,
+    ReplicaDifference,
     StepProgress,
     TimeAccount,
 )
-from workers.policy.model.membership import GroupMembership
-from workers.policy.model.replica_state import ReplicaDifference
 from workers.policy.model.states import (
     Ended,
     Ending,
@@ -398,3 +397,12 @@ class Stop:
 
 # What a rule returns. A ``Group`` has changed, and needs another decision at once.
 Transition = GroupDecision | Stop | Group
+
+
+@dataclass(frozen=True)
+class SavedGroup:
+    """A Group without the reports of its ranks, which a successor gets from the agents."""
+
+    term: int  # of the coordinator that saved it
+    group: Group
+    at: float  # Unix time on that coordinator's clock

@@ -5,7 +5,7 @@ from __future__ import annotations
 from workers.contract.messages import FailureClass, GroupPhase
 from workers.policy.model.causes import FailureCause
 from workers.policy.model.group import Group
-from workers.policy.model.membership import BROKEN_S
+from workers.policy.model.group_state import BROKEN_S
 from workers.policy.model.states import (
     Ended,
     Gathering,

@@ -1,9 +1,16 @@
-"""PURE: what a coordinator observes before each decision, and questions about it."""
+"""PURE: what a coordinator observes before each decision, and questions about it.
+
+Agents report every change that matters at once, and otherwise send heartbeats. Large jobs send
+fewer heartbeats, not smaller ones, because Ray's work per call outweighs the content.
+
+Clocks of hosts may differ by minutes, so an agent's times are converted to the coordinator's clock.
+Small differences are ignored, so times stay exact on one host or with synchronized clocks.
+"""
 
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, fields, replace
 
 from keepstep.protocol.reasons import EventReason
 from workers.contract.agent_messages import (
@@ -12,13 +19,13 @@ from workers.contract.agent_messages import (
     OutputsResult,
     ScriptCheckpointStatus,
 )
-from workers.contract.assignment import Assignment
+from workers.contract.group_spec import Assignment
 from workers.contract.health import NodeFault
 from workers.contract.messages import (
     RankReport,
     RunEnded,
 )
-from workers.policy.model.checkpoint_actions import CheckpointTask, TaskResult
+from workers.policy.model.actions import CheckpointTask, TaskResult
 from workers.policy.model.group import Group
 from workers.policy.model.group_state import EndRequest
 
@@ -232,3 +239,62 @@ def list_rank_reports(
     if group.progress.reports_steps:
         reports = [report.without_counted_steps() for report in reports]
     return tuple(sorted(reports, key=lambda report: report.rank))
+
+
+SHORTEST_S = 0.5
+PER_SECOND = 256  # heartbeats that a coordinator gets at most
+
+
+def heartbeat_s(nodes: int) -> float:
+    """Return the seconds between an agent's heartbeats: 0.5 up to 128 nodes, 4 with 1,024."""
+    return max(SHORTEST_S, nodes / PER_SECOND)
+
+
+ALIKE_S = 0.25  # smaller offsets count as zero
+JUMP_S = 2.0  # if the offset grows by more, the clock was changed; the message was not just late
+
+_TIME_FIELDS = tuple(field.name for field in fields(RankReport) if field.name.endswith("_at"))
+
+
+@dataclass
+class ClockOffset:
+    """Estimates by how many seconds a node's clock is behind ours.
+
+    Each status gives a sample: the true offset plus the delay of the message. So the smallest
+    sample is the best.
+    """
+
+    smallest_s: float | None = None
+
+    def add_sample(self, status: AgentStatus, now: float) -> None:
+        """Take a sample from a status that has arrived at ``now``."""
+        if status.at is None:
+            return
+        offset_s = now - status.at
+        # Keep the smallest sample. But if a sample is more than JUMP_S above it, assume that a
+        # clock was changed, and start again from that sample.
+        if (
+            self.smallest_s is None
+            or offset_s < self.smallest_s
+            or offset_s - self.smallest_s > JUMP_S
+        ):
+            self.smallest_s = offset_s
+
+    @property
+    def seconds(self) -> float:
+        """The offset to apply: 0 if it is unknown or negligible."""
+        if self.smallest_s is None or abs(self.smallest_s) < ALIKE_S:
+            return 0.0
+        return self.smallest_s
+
+
+def shift_to_local_clock(status: AgentStatus, offset: float) -> AgentStatus:
+    """Return the status with the times of its ranks moved by ``offset`` seconds."""
+    if not offset:
+        return status
+    return replace(status, ranks=tuple(_shift_times(rank, offset) for rank in status.ranks))
+
+
+def _shift_times(rank: RankReport, offset: float) -> RankReport:
+    times = {name: getattr(rank, name) for name in _TIME_FIELDS}
+    return replace(rank, **{name: at + offset for name, at in times.items() if at is not None})

@@ -19,9 +19,8 @@ from dataclasses import dataclass
 from itertools import pairwise
 from typing import Literal, NamedTuple, Protocol
 
-from keepstep.protocol.protection import ProtectionLevel
 from keepstep.protocol.reasons import Reason
-from keepstep.protocol.report import RankPhase
+from keepstep.protocol.report import ProtectionLevel, RankPhase
 from workers.contract.group_spec import GroupSpec
 from workers.contract.messages import Failure, FailureClass, Outcome, RankReport
 from workers.contract.names import short_id

@@ -12,24 +12,24 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import replace
 
-from keepstep.common.formatting.units import format_quantity, join_sentences
+from keepstep.common.formatting import format_quantity, join_sentences
 from keepstep.protocol.reasons import EventReason, Reason
 from keepstep.protocol.sanitizing import quote_job_text
 from workers.contract.messages import FailureClass, FollowUp, NodePlace
-from workers.policy.checkpoints.final_checkpoint import find_unsaved_step, is_worth_saving
-from workers.policy.diagnosis.incidents import amend_incident
-from workers.policy.diagnosis.verdict import FailureVerdict
-from workers.policy.endings import lose_attempt
-from workers.policy.membership.active_nodes import (
+from workers.policy.active_nodes import (
     ActiveNodes,
     choose_active_nodes,
     list_allowed_sizes,
     shun_node,
 )
-from workers.policy.membership.lost_nodes import FILES_LOST, find_lost_nodes
+from workers.policy.diagnosis.incidents import amend_incident
+from workers.policy.diagnosis.verdict import FailureVerdict
+from workers.policy.endings import lose_attempt
+from workers.policy.final_checkpoint import find_unsaved_step, is_worth_saving
+from workers.policy.lost_nodes import FILES_LOST, find_lost_nodes
 from workers.policy.model.causes import FailureCause
 from workers.policy.model.group import Group, GroupDecision, Stop, Transition
-from workers.policy.model.membership import BROKEN_S, GRANT_S
+from workers.policy.model.group_state import BROKEN_S, GRANT_S
 from workers.policy.model.observation import GroupObservation
 from workers.policy.model.states import Need
 from workers.policy.recovery.node_faults import blame_fault, describe_faults

@@ -9,10 +9,9 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import NamedTuple
 
-from keepstep.common.formatting.units import format_duration, join_sentences
-from keepstep.protocol.protection import ProtectionLevel
+from keepstep.common.formatting import format_duration, join_sentences
 from keepstep.protocol.reasons import EventReason, Reason
-from keepstep.protocol.report import RankPhase, Source
+from keepstep.protocol.report import ProtectionLevel, RankPhase, Source
 from keepstep.protocol.sanitizing import quote_job_text
 from keepstep.protocol.verification import Verification
 from workers.contract.messages import FailureClass, Outcome, RankReport

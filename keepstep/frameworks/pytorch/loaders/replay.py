@@ -1,15 +1,12 @@
-"""Resumes ordinary torch DataLoaders in the middle of an epoch, for the integrations with Lightning
-and transformers.
+"""Resumes ordinary torch DataLoaders in the middle of an epoch, for trainers and for accelerate.
 
 A DataLoader has no position that we could save. So we save the random generators as they were when
 the epoch began. After a restart they give the same order again, and we skip the batches that were
 used, if possible without loading them. We always load the last few, because trainers fetch ahead,
 and because the last one shows whether the data is the same as before. That is the "replay".
 
-A loader without sample indices goes through ``seeker``. It seeks to an "anchor": a saved state of
-the dataset before some batch. A "persistent" dataset has a state that carries over between epochs.
-``LOADER`` is torchdata's StatefulDataLoader. ``DISPATCHER`` is accelerate's loader in which rank 0
-reads for all ranks.
+A loader without sample indices goes through ``seeker``. ``LOADER`` is torchdata's
+StatefulDataLoader. ``DISPATCHER`` is accelerate's loader in which rank 0 reads for all ranks.
 """
 
 from __future__ import annotations
@@ -20,13 +17,20 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from copy import deepcopy
 from functools import partial
-from itertools import islice
+from itertools import chain, islice
 from typing import Any
 
 import torch
 from torch.utils.data import DataLoader, IterableDataset
 
-from keepstep.dataloading.sources import ACCELERATE_LOADERS, DISPATCHER, LOADER
+from keepstep.dataloading.position import (
+    ACCELERATE_LOADERS,
+    DISPATCHER,
+    LOADER,
+    LoaderPosition,
+    divert_method,
+    has_length,
+)
 from keepstep.frameworks.pytorch.device import CPU, get_torch_random_state, set_torch_random_state
 from keepstep.frameworks.pytorch.loaders.seeker import (
     LoaderSeeker,
@@ -36,8 +40,8 @@ from keepstep.frameworks.pytorch.loaders.seeker import (
     has_position,
 )
 from keepstep.frameworks.pytorch.loaders.worker_randomness import WorkerStarts, WorkerStates
-from keepstep.patches.data import PREPARED_LOADER, SKIP_BATCHES, STATEFUL_LOADER, WORKER_SEEDS
 from keepstep.patches.patch import LibraryPatch, limit_to_thread
+from keepstep.patches.pytorch import PREPARED_LOADER, SKIP_BATCHES, STATEFUL_LOADER, WORKER_SEEDS
 from keepstep.state.arrays import isinstance_by_name
 from keepstep.state.parts import (
     get_part_state,
@@ -46,6 +50,7 @@ from keepstep.state.parts import (
     restore_part,
     set_random_state,
 )
+from keepstep.state.tree import StateError
 
 # A restart loads this many used batches again: one to start the loader, one that fetches ahead,
 # and the last one that was used.
@@ -472,3 +477,89 @@ def _sample_batch(batch: Any) -> Iterator[torch.Tensor]:
         items = batch.values() if isinstance(batch, Mapping) else batch
         for item in islice(items, SAMPLED_VALUES):
             yield from _sample_batch(item)
+
+
+class PreparedPosition(LoaderPosition):
+    """The position in a loader from ``accelerator.prepare``.
+
+    It takes over the loader's ``__iter__``, ``state_dict`` and ``load_state_dict``. A "native"
+    state is one that accelerate has saved without KeepStep, and resumes from by itself.
+    """
+
+    def __init__(self, loader: Any, warn: Callable[[str], None], replay: DataPosition) -> None:
+        if not PREPARED_LOADER.fits(DataLoaderAdapter=loader):
+            raise StateError(
+                "restore: KeepStep cannot follow a loader of this version of accelerate. "
+                "Use 1.6 or newer, and the newest KeepStep"
+            )
+        super().__init__(loader, warn)
+        self._replay = replay
+        # The newest batch ends its epoch, and the loader has not counted that yet.
+        self._is_last_batch = False
+        self._has_native_state = False  # this pass continues from a state of accelerate's own
+        divert_method(PREPARED_LOADER, loader, "__iter__", self._read_pass)
+        vars(loader).update(state_dict=self._read_state, load_state_dict=self._load_state)
+
+    def is_between_epochs(self) -> bool:
+        lagging = self._find_lagging_state()
+        if lagging:
+            return bool(lagging.get("taken") == 0)
+        is_inside_epoch = self._replay.taken or self._has_native_state
+        return self._is_last_batch or not is_inside_epoch
+
+    def has_common_epoch_ends(self, world_size: int) -> bool:
+        loader = self._loader()
+        # A dispatcher reads on rank 0 and sends each batch to all ranks. accelerate splits a loader
+        # with a length evenly by default.
+        return world_size == 1 or isinstance_by_name(loader, DISPATCHER) or has_length(loader)
+
+    def _read_pass(self, original_iter: Callable[[Any], Any], loader: Any) -> Iterator[Any]:
+        """Yield one pass over the loader, from the restored position if there is one."""
+        self._remember_state(self.handed_out, self._read_current_state())
+        self.begin_fetch()
+        # Unless this pass resumes, it begins a new epoch, even if the script left the last one
+        # early.
+        if not self._replay.loaded_state:
+            self._replay.taken = 0
+        batches = _iterate_lazily(original_iter, loader)
+        if not self._has_native_state:
+            batches = self._replay.batches(batches, [loader], epoch=loader.iteration)
+        with self._replay.count_worker_starts():  # the first batch starts the workers
+            first = iter(list(islice(batches, 1)))
+        for batch in chain(first, batches):
+            self._is_last_batch = loader.end_of_dataloader
+            if self.may_lag:
+                self._remember_state(self.handed_out + 1, self._read_current_state())
+            self.hand_out()
+            yield batch
+        self._replay.taken = 0
+        self._is_last_batch = False
+        self._has_native_state = False
+        self.end_pass()
+
+    def _read_current_state(self) -> dict[str, Any]:
+        """Return the state after the newest batch that the loader has handed out."""
+        loader = self._loader()
+        if self._has_native_state:
+            return dict(type(loader).state_dict(loader))
+        # accelerate counts an epoch only when the loop asks for a batch after the last one.
+        epoch = loader.iteration + 1 if self._is_last_batch else loader.iteration
+        return self._replay.state_dict(self._is_last_batch) | {"epoch": epoch}
+
+    def _read_state(self) -> dict[str, Any]:
+        return dict(self._find_lagging_state() or self._read_current_state())
+
+    def _load_state(self, state: dict[str, Any]) -> None:
+        """Load a state of ours, or a native one. The next pass resumes from it."""
+        self._has_native_state = "taken" not in state
+        self._is_last_batch = False
+        if self._has_native_state:
+            self._loader().base_dataloader.load_state_dict(state)
+        else:
+            self._replay.load_state_dict(state)
+            self._loader().iteration = state["epoch"]
+
+
+def _iterate_lazily(original_iter: Callable[[Any], Any], loader: Any) -> Iterator[Any]:
+    """Start the loader only at its first batch, when a replay has set the random generators."""
+    yield from original_iter(loader)

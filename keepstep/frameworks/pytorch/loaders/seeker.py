@@ -21,11 +21,11 @@ from typing import Any
 import torch
 from torch.utils.data import DataLoader, IterableDataset, get_worker_info
 
-from keepstep.common.progress import PROGRESS
+from keepstep.common.stopwatch import PROGRESS
+from keepstep.dataloading.position import ACCELERATE_LOADERS, LOADER, STREAM, holds_inexact_stream
 from keepstep.dataloading.random_draws import global_generator_states, has_drawn
-from keepstep.dataloading.sources import ACCELERATE_LOADERS, LOADER, STREAM, holds_inexact_stream
 from keepstep.dataloading.streams import ExactStream, can_seek, starts_over
-from keepstep.patches.data import SKIP_BATCHES
+from keepstep.patches.pytorch import SKIP_BATCHES
 from keepstep.state.arrays import isinstance_by_name
 from keepstep.state.tree import CAPTURE_ERRORS, flatten_tree
 

@@ -15,7 +15,7 @@ from typing import Any
 import torch
 from torch.utils.data import DataLoader
 
-from keepstep.patches.data import WORKER_SEEDS
+from keepstep.patches.pytorch import WORKER_SEEDS
 from keepstep.state.parts import get_random_state, set_random_state
 
 RandomState = dict[str, Any]  # of Python's, NumPy's and torch's global generators

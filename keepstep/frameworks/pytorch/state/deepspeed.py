@@ -20,7 +20,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from keepstep.frameworks.pytorch.state.flat_params import find_changed_copy
+from keepstep.frameworks.pytorch.state.fsdp import find_changed_copy
 from keepstep.frameworks.pytorch.state.placement import DevicePlacement, restore_placement
 from keepstep.frameworks.pytorch.state.sharded import list_parameters, match_strides
 from keepstep.frameworks.pytorch.wrappers import (
@@ -28,7 +28,7 @@ from keepstep.frameworks.pytorch.wrappers import (
     is_deepspeed_engine,
     unwrap_compiled,
 )
-from keepstep.patches.deepspeed import ENGINE_STATE
+from keepstep.patches.pytorch import ENGINE_STATE
 from keepstep.state.arrays import isinstance_by_name
 from keepstep.state.in_place import write_in_place
 from keepstep.state.shards import ENGINE

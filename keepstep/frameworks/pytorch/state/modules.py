@@ -1,13 +1,19 @@
-"""Reads the state of an ordinary torch module quickly, and restores it into the tensors that the
-module has.
+"""Reads the state of an ordinary torch module, and restores it into the module's live tensors.
 
-A "span" is the device and the address range of a tensor's memory. A "node" is the saved form of a
-sharded tensor or of a tensor subclass. "Live" tensors are those that the module has now.
+A snapshot also has what a ``state_dict`` lacks:
+- The flags ``requires_grad`` that training has changed. For the others, the script's values count.
+- A description of a LoRA adapter, so that it can be exported without the script.
+
+A restart runs the script from the top, so it can restore only what exists there. The structure of
+the parts shows when they no longer match.
 """
 
 from __future__ import annotations
 
+import json
+import re
 import sys
+from collections.abc import Mapping
 from typing import Any
 
 import torch
@@ -15,11 +21,13 @@ from torch.nn.parameter import is_lazy
 
 from keepstep.frameworks.pytorch.state.placement import DevicePlacement, restore_placement
 from keepstep.frameworks.pytorch.state.sharded import fit_module, read_into
+from keepstep.frameworks.pytorch.wrappers import unwrap_module
 from keepstep.patches.pytorch import DIRECT_RESTORE
-from keepstep.state.arrays import memory_span
+from keepstep.snapshot.checkpoints.lora import adapter_weight_name
+from keepstep.state.arrays import isinstance_by_name, memory_span
 from keepstep.state.in_place import write_in_place
+from keepstep.state.parts import unpack_sequences
 from keepstep.state.saved_arrays import ReadBatch, load_tree
-from keepstep.state.sequences import unpack_sequences
 from keepstep.state.shards import is_sharded_node, is_subclass_node
 
 _TORCH_STATE_DICT = torch.nn.Module.state_dict
@@ -172,3 +180,140 @@ def _move_metrics(module: torch.nn.Module) -> None:
     for metric in module.modules():
         if isinstance(metric, metric_class) and metric.device.type != "cpu":
             metric.to(metric.device)
+
+
+PartStructure = dict[str, dict[str, Any]]  # part -> item -> its size, or None if not known yet
+
+
+class RequiresGradTracker:
+    """Saves and restores ``requires_grad`` of the parameters whose flag has changed in training."""
+
+    def __init__(
+        self, parts: Mapping[str, Any], earlier: RequiresGradTracker | None = None
+    ) -> None:
+        """Remember each parameter's flag as (name, parameter, flag), by the name of its part.
+
+        If ``run.step`` has replaced parts, ``earlier`` is the previous tracker, and its flags stay.
+        """
+        earlier_flags: dict[int, bool] = {}
+        if earlier:
+            for flags in earlier._initial_flags.values():
+                earlier_flags.update((id(param), flag) for _, param, flag in flags)
+        self._initial_flags: dict[str, list[tuple[str, torch.nn.Parameter, bool]]] = {
+            name: [
+                (key, param, earlier_flags.get(id(param), param.requires_grad))
+                for key, param in unwrap_module(part).named_parameters()
+            ]
+            for name, part in parts.items()
+            if isinstance(part, torch.nn.Module)
+        }
+
+    def parameters(self) -> list[torch.nn.Parameter]:
+        """Return all parameters that the modules had at first, frozen or not."""
+        return [param for initial in self._initial_flags.values() for _, param, _ in initial]
+
+    def state(self) -> dict[str, dict[str, bool]]:
+        """Return the flags that differ from the initial ones, by part and parameter."""
+        changed = {
+            name: {
+                key: param.requires_grad
+                for key, param, initial_flag in initial
+                if param.requires_grad is not initial_flag
+            }
+            for name, initial in self._initial_flags.items()
+        }
+        return {name: flags for name, flags in changed.items() if flags}
+
+    def apply(self, saved: Mapping[str, Mapping[str, bool]]) -> None:
+        for name, changed in saved.items():
+            for key, param, _ in self._initial_flags.get(name, ()):
+                if key in changed:
+                    param.requires_grad_(changed[key])
+
+
+def module_structure(state: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the shape of each entry of a ``state_dict``. That of a lazy weight is None."""
+    return {
+        key: None if is_lazy(value) else tuple(getattr(value, "shape", ()))
+        for key, value in state.items()
+    }
+
+
+def optimizer_structure(optimizer: torch.optim.Optimizer) -> dict[str, Any]:
+    return {
+        f"parameter group {i}": len(group["params"])
+        for i, group in enumerate(optimizer.param_groups)
+    }
+
+
+_WRAPPERS = re.compile(r"\b(?:_fsdp_wrapped_module|_checkpoint_wrapped_module|_orig_mod)\.")
+
+
+def describe_lora_adapters(parts: dict[str, Any]) -> dict[str, str]:
+    """Return a description for each part that has exactly one active LoRA adapter.
+
+    It is one JSON text, which is cheap to save at each step.
+    """
+    if "peft" not in sys.modules:
+        return {}
+    descriptions = {}
+    for name, part in parts.items():
+        if not isinstance(part, torch.nn.Module):
+            continue
+        models: list[Any] = [
+            module for module in part.modules() if isinstance_by_name(module, "peft.PeftModel")
+        ]
+        adapters = [(model, adapter) for model in models for adapter in model.active_adapters]
+        if len(adapters) == 1 and (description := _describe_adapter(*adapters[0])):
+            descriptions[name] = json.dumps(
+                description,
+                default=lambda value: sorted(value) if isinstance(value, set) else str(value),
+            )
+    return descriptions
+
+
+def _describe_adapter(model: Any, adapter: str) -> dict[str, Any] | None:
+    """Return a PEFT model's adapter with its config, or None if it is not LoRA.
+
+    "others" names the weights outside the adapter that differ from the base model too.
+    """
+    config = model.peft_config.get(adapter)
+    if getattr(config, "peft_type", None) != "LORA":
+        return None
+    resized_ids = {
+        id(param)
+        for layer in _resized_embeddings(model.get_base_model())
+        for param in layer.parameters()
+    }
+    named_params = model.named_parameters(remove_duplicate=False)
+    # A weight differs from the base model if it trains, or if its embedding was resized. Remove the
+    # names of wrappers such as FSDP from its path.
+    changed_names = [
+        _WRAPPERS.sub("", name)
+        for name, param in named_params
+        if param.requires_grad or id(param) in resized_ids
+    ]
+    return {
+        "adapter": adapter,
+        "config": config.to_dict(),
+        "others": [name for name in changed_names if not adapter_weight_name(name, adapter)],
+    }
+
+
+def _resized_embeddings(model: Any) -> list[torch.nn.Module]:
+    """Return the embeddings if the script has added tokens. The base model lacks their rows."""
+    try:
+        original = (
+            type(model.config).from_pretrained(model.name_or_path, local_files_only=True)
+            if model.name_or_path
+            else model.config
+        )
+        if original.get_text_config().vocab_size == model.config.get_text_config().vocab_size:
+            return []
+        return [
+            layer
+            for layer in (model.get_input_embeddings(), model.get_output_embeddings())
+            if layer is not None
+        ]
+    except Exception:  # it is not a pretrained language model; its code may raise anything
+        return []

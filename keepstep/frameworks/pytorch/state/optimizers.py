@@ -1,13 +1,21 @@
-"""Restores an optimizer with every bit, into the tensors that it has, and without a second copy of
-its state on the device.
+"""Restores an optimizer with every bit, and then applies the settings that the script has changed.
+
+The state goes into the tensors that the optimizer has, without a second copy on the device.
+
+A changed learning rate scales the current one, so the schedule goes on from its position. A
+scheduler keeps its saved settings, and we only report those that the script has changed. See
+``keepstep.state.hyperparameters``.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Iterator, Mapping
+from dataclasses import replace
 from typing import Any
 
 import torch
+from torch.optim import Optimizer, RMSprop
+from torch.optim.lr_scheduler import LRScheduler
 
 from keepstep.frameworks.pytorch.state.sharded import (
     allocate_tensor,
@@ -17,6 +25,14 @@ from keepstep.frameworks.pytorch.state.sharded import (
     localize_zero_state,
     match_strides,
     read_into,
+)
+from keepstep.state.hyperparameters import (
+    HyperparameterChange,
+    PartHyperparameters,
+    describe_rate_change,
+    find_changes,
+    rescale_rate,
+    to_plain_value,
 )
 from keepstep.state.in_place import format_path, write_in_place
 from keepstep.state.saved_arrays import ReadBatch, SavedArray, load_tree
@@ -137,3 +153,202 @@ def _adapt_group(saved: dict[str, Any], live: dict[str, Any]) -> dict[str, Any]:
         "capturable": live["capturable"]
         or (saved["capturable"] and not all(param.is_cpu for param in live["params"]))
     }
+
+
+NEEDS_STATE = "not applied, because the saved optimizer has no state for it"
+SCHEDULER_KEPT = (
+    "not applied, because a scheduler keeps its saved settings. To apply it, set it on the "
+    "scheduler after run.restore"
+)
+_RATE_KEYS = ("lr", "initial_lr")
+_NON_SETTING_KEYS = frozenset(
+    {"params", "param_names", "foreach", "fused", "capturable", "differentiable"}
+)
+_BASE_RATE_ATTRIBUTES = ("base_lrs", "base_values")  # of torch's schedulers, and of timm's
+
+
+class TorchHyperparameters(PartHyperparameters):
+    """Applies changed settings to the optimizers that are parts, or attributes of a part."""
+
+    def __init__(self, parts: Mapping[str, Any]) -> None:
+        super().__init__()
+        self._settings: dict[str, OptimizerSettings] = {}
+        self.follow(parts)
+
+    def follow(self, parts: Mapping[str, Any]) -> None:
+        """Record the settings of each optimizer that is new."""
+        super().follow(parts)
+        objects = _list_parts_and_attributes(parts)
+        for name, optimizer in objects.items():
+            known = self._settings.get(name)
+            if not isinstance(optimizer, Optimizer) or (known and known.optimizer is optimizer):
+                continue
+            schedulers = {key: each for key, each in objects.items() if _schedules(each, optimizer)}
+            self._settings[name] = OptimizerSettings(name, optimizer, schedulers)
+
+    def optimizers(self) -> dict[str, Any]:
+        return {name: settings.record for name, settings in self._settings.items()}
+
+    def merge_optimizers(
+        self, parts: dict[str, Any], old: dict[str, Any]
+    ) -> tuple[dict[str, Any], list[HyperparameterChange]]:
+        changes = []
+        for name, settings in self._settings.items():
+            if name in old:
+                changes += settings.merge(old[name], self.is_other_job)
+        return parts, changes
+
+
+class OptimizerSettings:
+    """An optimizer and its schedulers. Create it before the restore.
+
+    ``record`` has their settings as the script made them, for a later script to compare with.
+    """
+
+    def __init__(self, name: str, optimizer: Optimizer, schedulers: dict[str, Any]) -> None:
+        self.optimizer = optimizer
+        self._name = name
+        self._schedulers = schedulers
+        self.record: dict[str, Any] = {
+            "groups": [_read_group(group) for group in optimizer.param_groups],
+            "states": {key: _read_scheduler(scheduler) for key, scheduler in schedulers.items()},
+            "stepped": _has_stepped(optimizer),
+        }
+
+    def merge(self, old: dict[str, Any], is_other_job: bool) -> list[HyperparameterChange]:
+        """Apply to the restored optimizer what has changed since the record ``old``.
+
+        Return the changes. ``is_other_job``: another job has saved the state.
+        """
+        # An optimizer that has stepped before ``run.restore`` may come from the script's own
+        # checkpoint. That is a newer one at each restart, so a difference is not the user's change.
+        if not is_other_job and (old["stepped"] or self.record["stepped"]):
+            return []
+        changes: list[HyperparameterChange] = []
+        groups = zip(old["groups"], self.record["groups"], strict=False)
+        for index, (old_group, new_group) in enumerate(groups):
+            changes += self._scale_rate(index, _base_rate(old_group), _base_rate(new_group))
+            changes += self._apply_options(index, old_group, new_group)
+        if is_other_job:
+            changes += self._find_scheduler_changes(old["states"])
+        # Groups with the same change share an entry.
+        return list({str(change): change for change in changes}.values())
+
+    def _scale_rate(self, index: int, old: Any, new: Any) -> list[HyperparameterChange]:
+        """Scale the rate of a group by new / old, and the copies that its schedulers keep."""
+        group = self.optimizer.param_groups[index]
+        # Adafactor may have no rate.
+        if None in (old, new) or new in (old, _base_rate(group)):
+            return []
+        places: list[tuple[Any, Any]] = [(group, key) for key in _RATE_KEYS if key in group]
+        for scheduler in self._schedulers.values():
+            places += [(rates, index) for rates in _list_rate_copies(scheduler)]
+        # Read all before writing any, because they may be the same tensor.
+        values = [rescale_rate(old, new, to_plain_value(rates[key])) for rates, key in places]
+        for (rates, key), value in zip(places, values, strict=True):
+            _assign(rates, key, value)
+        return [describe_rate_change(f"{self._name}.lr", old, new, to_plain_value(group["lr"]))]
+
+    def _apply_options(
+        self, index: int, old: dict[str, Any], new: dict[str, Any]
+    ) -> Iterator[HyperparameterChange]:
+        """Give a group its changed settings other than the rate, and yield each change."""
+        group = self.optimizer.param_groups[index]
+        for key, value in new.items():
+            if key in _RATE_KEYS or value in (old.get(key, value), to_plain_value(group.get(key))):
+                continue
+            change = HyperparameterChange(f"{self._name}.{key}", old[key], value)
+            if not old[key] and self._needs_state(key):
+                yield replace(change, note=NEEDS_STATE)
+            else:
+                _assign(group, key, value)
+                yield change
+
+    def _needs_state(self, key: str) -> bool:
+        """Return whether this setting needs tensors that the optimizer lacks while it is off."""
+        return key in ("amsgrad", "centered") or (
+            key == "momentum" and isinstance(self.optimizer, RMSprop)
+        )
+
+    def _find_scheduler_changes(self, old_states: dict[str, Any]) -> Iterator[HyperparameterChange]:
+        """Yield the settings that the script has changed, and that the restore has overwritten."""
+        for name, scheduler in self._schedulers.items():
+            new = self.record["states"][name]
+            lost = {change.name for change in find_changes(name, _read_scheduler(scheduler), new)}
+            for change in find_changes(name, old_states.get(name, {}), new):
+                if change.name in lost and not change.name.endswith(".last_lr"):
+                    yield replace(change, note=SCHEDULER_KEPT)
+
+
+def _read_group(group: dict[str, Any]) -> Any:
+    return {
+        key: to_plain_value(value) for key, value in group.items() if key not in _NON_SETTING_KEYS
+    }
+
+
+def _base_rate(group: dict[str, Any]) -> Any:
+    """Return a group's rate before any schedule, or None if it has none."""
+    return to_plain_value(group.get("initial_lr", group.get("lr")))
+
+
+def _read_scheduler(scheduler: Any) -> Any:
+    if isinstance(scheduler, LRScheduler):
+        return to_plain_value(scheduler.state_dict())
+    # The ``state_dict`` of another class may hold a whole model, or exist only after a step.
+    return {key: value for key, value in vars(scheduler).items() if type(value) in (int, float)}
+
+
+def _list_rate_copies(scheduler: Any) -> Iterator[list[Any]]:
+    """Yield the lists in which a scheduler and its members keep one rate for each group."""
+    for attribute in (*_BASE_RATE_ATTRIBUTES, "_last_lr"):
+        rates = vars(scheduler).get(attribute)
+        if type(rates) is list and len(rates) == len(scheduler.optimizer.param_groups):
+            yield rates
+    for member in vars(scheduler).get("_schedulers", ()):
+        yield from _list_rate_copies(member)
+
+
+def _assign(container: Any, key: Any, value: Any) -> None:
+    """Set an item. Fill a tensor in place, because a CUDA graph may refer to it."""
+    if torch.is_tensor(container[key]) and isinstance(value, int | float):
+        container[key].fill_(value)
+    else:
+        container[key] = value
+
+
+def _list_parts_and_attributes(parts: Mapping[str, Any]) -> dict[str, Any]:
+    """Return by name the objects among which to look for optimizers and schedulers.
+
+    These are the parts, and the attributes of parts such as a DeepSpeed engine. An object with
+    several names keeps only the first.
+    """
+    objects = dict(parts)
+    for name, part in parts.items():
+        if not isinstance(part, Optimizer):
+            objects |= {
+                f"{name}.{key}": value for key, value in getattr(part, "__dict__", {}).items()
+            }
+    first_names: dict[int, str] = {}
+    for name, value in objects.items():
+        # An optimizer and its wrappers count as one.
+        identity = id(value.param_groups if isinstance(value, Optimizer) else value)
+        first_names.setdefault(identity, name)
+    return {name: objects[name] for name in first_names.values()}
+
+
+def _schedules(value: Any, optimizer: Optimizer) -> bool:
+    """Return whether it is a scheduler of the optimizer. Those of timm have another base class."""
+    held = getattr(value, "__dict__", {}).get("optimizer")
+    return (
+        isinstance(held, Optimizer)
+        and held.param_groups is optimizer.param_groups  # it may be a wrapper
+        and not isinstance(value, Optimizer | torch.nn.Module)
+    )
+
+
+def _has_stepped(optimizer: Optimizer) -> bool:
+    """Return whether the optimizer has state whose step count is above 0, or is missing."""
+    return any(
+        not isinstance(entry, dict) or entry.get("step", 1) > 0
+        for entry in getattr(optimizer, "state", {}).values()
+    )

@@ -18,14 +18,14 @@ from torch.nn.parameter import is_lazy
 
 from keepstep.frameworks.pytorch.state.deepspeed import DeepSpeedState
 from keepstep.frameworks.pytorch.wrappers import unwrap_module
-from keepstep.snapshot.verification.selection import (
+from keepstep.snapshot.sampling import (
     MAJOR_ARRAYS,
     MINOR_ARRAYS,
     NUMBERS,
     choose_arrays,
     pick_evenly,
 )
-from keepstep.snapshot.verification.sketch import LeafSelector, ReadingKind, SelectedLeaves
+from keepstep.snapshot.sketch import LeafSelector, ReadingKind, SelectedLeaves
 from keepstep.state.arrays import is_number, local_size
 
 

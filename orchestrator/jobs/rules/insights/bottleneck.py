@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 from statistics import median, median_low
 
-from keepstep.common.formatting.units import format_duration, format_percent
+from keepstep.common.formatting import format_duration, format_percent
 from keepstep.frameworks.registry import FRAMEWORKS, BottleneckAdvice
 from keepstep.protocol.report import ENOUGH_STEPS, StepTimes
 from orchestrator.jobs.model.entities import Attempt

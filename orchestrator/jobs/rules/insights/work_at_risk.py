@@ -9,10 +9,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 
-from keepstep.common.formatting.failure_cost import describe_lost_work, format_steps
-from keepstep.common.formatting.units import format_percent
-from keepstep.protocol.protection import ProtectionLevel
-from keepstep.protocol.report import Source
+from keepstep.common.formatting import describe_lost_work, format_percent, format_steps
+from keepstep.protocol.report import ProtectionLevel, Source
 from orchestrator.jobs.model.entities import Job, is_training
 
 

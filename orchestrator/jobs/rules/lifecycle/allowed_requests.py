@@ -8,8 +8,7 @@ from __future__ import annotations
 from enum import StrEnum
 
 from orchestrator.jobs.model.entities import Job
-from orchestrator.jobs.model.states import JobState
-from orchestrator.jobs.model.stops import AWAITING_RESUME, StopCause
+from orchestrator.jobs.model.states import AWAITING_RESUME, JobState, StopCause
 
 
 class JobVerb(StrEnum):

@@ -23,9 +23,9 @@ from orchestrator.jobs.model.states import (
     ATTEMPT_TRANSITIONS,
     AttemptState,
     JobState,
+    Stop,
     can_transition,
 )
-from orchestrator.jobs.model.stops import Stop
 from orchestrator.jobs.rules.lifecycle.group_spec import StorageLayout
 from workers.contract.messages import CheckpointCheck, CheckpointRecord, GroupReport, Incident
 

@@ -9,7 +9,7 @@ from typing import TypeVar
 from keepstep.protocol.rank_config import TrialConfig
 from orchestrator.jobs.model.actions import CreateGroup
 from orchestrator.jobs.model.entities import Attempt, Job
-from orchestrator.jobs.spec.inputs import JobOutput
+from orchestrator.jobs.spec.environment import JobOutput
 from orchestrator.jobs.spec.job_spec import JobSpec
 from orchestrator.jobs.spec.sections import SpecSection
 from workers.contract.group_spec import (

@@ -13,7 +13,7 @@ from dataclasses import replace
 
 from keepstep.protocol.reasons import WARNINGS, Reason, WarningScope
 from orchestrator.jobs.model.entities import Attempt, Job
-from orchestrator.scheduling.model.claims import SchedulingStatus
+from orchestrator.scheduling.model import SchedulingStatus
 from workers.contract.messages import GroupPhase, GroupReport
 
 REFUSED_S = 1800.0  # a job that could not save is left alone for this long

@@ -17,7 +17,7 @@ from keepstep.protocol.notes import NOTE_REASONS
 from keepstep.protocol.reasons import EventReason, Reason
 from keepstep.protocol.sanitizing import sanitize
 from orchestrator.jobs.model.entities import Attempt, GroupPresence, GroupView, Job
-from orchestrator.jobs.model.stops import Continuation, get_continuation
+from orchestrator.jobs.model.states import Continuation, get_continuation
 from workers.contract.messages import (
     CheckpointRecord,
     GroupEvent,

@@ -20,8 +20,8 @@ from orchestrator.jobs.model.pace import SnapshotLag
 from orchestrator.jobs.model.states import AttemptState, JobState
 from orchestrator.jobs.rules.lifecycle.avoided_nodes import watch_nodes
 from orchestrator.jobs.rules.lifecycle.decision import JobDecision
-from orchestrator.jobs.rules.lifecycle.overdue_saves import watch_saving
 from orchestrator.jobs.rules.lifecycle.preemptibility import update_scheduling_status
+from orchestrator.jobs.rules.lifecycle.unsaved_work import watch_saving
 from orchestrator.jobs.rules.lifecycle.verification import pause_if_differs, record_incidents
 from workers.contract.messages import (
     Failure,

@@ -1,6 +1,6 @@
 """Stops a job: finds the cause, ends its group, and gives it the state that follows. PURE.
 
-``stops`` lists the causes. Once an attempt is ENDING, it ends. If the user resumes the job
+``StopCause`` lists the causes. Once an attempt is ENDING, it ends. If the user resumes the job
 meanwhile, the job gets a new attempt afterwards.
 """
 
@@ -11,19 +11,17 @@ from dataclasses import replace
 from typing import Any
 
 from keepstep.protocol.reasons import Reason
-from orchestrator.accounts.model.projects import Project
+from orchestrator.accounts.model import Project
 from orchestrator.jobs.model.actions import AssignGroup, JobUpdate, RemoveGroup
 from orchestrator.jobs.model.entities import Attempt, GroupPresence, Job
-from orchestrator.jobs.model.states import AttemptState, JobState
-from orchestrator.jobs.model.stops import Stop, StopCause
+from orchestrator.jobs.model.states import AttemptState, JobState, Stop, StopCause
 from orchestrator.jobs.rules.lifecycle.decision import JobDecision, ObservedGroup
 from orchestrator.jobs.rules.lifecycle.group_spec import build_group_spec
 from orchestrator.jobs.rules.lifecycle.lost_attempts import record_loss_while_leaving
 from orchestrator.jobs.rules.lifecycle.unsaved_work import describe_resume_point, unsaved_remark
-from workers.contract.assignment import Assignment, EndOrder
-from workers.contract.group_spec import grace_period
+from workers.contract.group_spec import Assignment, EndOrder, grace_period
 from workers.contract.messages import Outcome
-from workers.policy.checkpoints.final_checkpoint import SAVE_STALL_S
+from workers.policy.final_checkpoint import SAVE_STALL_S
 
 END_MARGIN_S = 60.0  # after the grace period, before a group that does not end is removed
 NEVER_ANSWERED_S = 10.0  # time to end for a group that never answered, which has no ranks yet

@@ -22,11 +22,16 @@ from dataclasses import replace
 from datetime import UTC, datetime
 
 from keepstep.protocol.reasons import Reason
-from orchestrator.jobs.model.absence import AbsenceKind
 from orchestrator.jobs.model.actions import JobUpdate, RemoveGroup
-from orchestrator.jobs.model.entities import Attempt, GroupPresence, GroupView, Job
-from orchestrator.jobs.model.states import AttemptState, JobState
-from orchestrator.jobs.model.stops import Continuation, Stop, StopCause, get_continuation
+from orchestrator.jobs.model.entities import AbsenceKind, Attempt, GroupPresence, GroupView, Job
+from orchestrator.jobs.model.states import (
+    AttemptState,
+    Continuation,
+    JobState,
+    Stop,
+    StopCause,
+    get_continuation,
+)
 from orchestrator.jobs.rules.lifecycle.decision import JobDecision, ObservedGroup
 from orchestrator.jobs.rules.lifecycle.group_spec import (
     StorageLayout,

@@ -15,8 +15,7 @@ from dataclasses import replace
 
 from keepstep.protocol.report import Source
 from keepstep.protocol.verification import Verification
-from orchestrator.jobs.model.states import AttemptState
-from orchestrator.jobs.model.stops import Stop, StopCause
+from orchestrator.jobs.model.states import AttemptState, Stop, StopCause
 from orchestrator.jobs.rules.lifecycle.decision import JobDecision
 from workers.contract.messages import GroupReport, Incident, Outcome
 from workers.policy.model.group import KEPT_INCIDENTS

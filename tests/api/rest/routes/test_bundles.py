@@ -110,7 +110,7 @@ def test_bad_archives_are_refused_and_leave_nothing(server: Running, what: str) 
 
 
 def test_too_many_entries_are_refused(server: Running, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("orchestrator.storage.code_archives.MAX_ENTRIES", 5)
+    monkeypatch.setattr("orchestrator.storage.bundles.MAX_ENTRIES", 5)
     assert "more than 5 entries" in put(server, GOOD).json()["detail"]
 
 
@@ -133,7 +133,7 @@ def test_an_archive_with_another_hash_is_refused(server: Running) -> None:
 
 @pytest.mark.slow
 def test_bombs(server: Running, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("orchestrator.storage.code_archives.MAX_UNPACKED", 50 * 1024**2)
+    monkeypatch.setattr("orchestrator.storage.bundles.MAX_UNPACKED", 50 * 1024**2)
     bomb = zip_of(("zeros", bytes(60 * 1024**2)))
     assert len(bomb) < 100_000
     assert "unpacks to more than" in put(server, bomb).json()["detail"]

@@ -9,7 +9,7 @@ import pytest
 
 from keepstep.cli.commands import costs
 from keepstep.client import client
-from keepstep.common.formatting.ledger_buckets import BUCKETS
+from keepstep.common.formatting import BUCKETS
 from orchestrator.costs.rules.prices import Price
 from orchestrator.costs.rules.totals import WASTES
 from tests.api.cli.calls import keepstep

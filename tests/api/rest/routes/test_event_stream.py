@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from api.rest import event_stream
+from api.rest.routes import history
 from keepstep.client.transport import HttpTransport, StreamEvent
 from orchestrator.jobs.model.entities import JobEvent
 from tests.api.conftest import TOKEN, Running
@@ -48,7 +48,7 @@ def test_characters_that_end_lines_elsewhere_are_sent_as_they_are(server: Runnin
 
 
 def test_an_idle_stream_sends_keepalives(server: Running, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(event_stream, "ALIVE_S", 0.0)
+    monkeypatch.setattr(history, "ALIVE_S", 0.0)
     job = server.submit()["id"]
     with server.http.stream("GET", f"/api/v1/jobs/{job}/events", headers={"Accept": "text/event-stream"}) as answer:
         assert any(line == ": waiting" for line in answer.iter_lines())

@@ -14,7 +14,7 @@ import httpx
 import pytest
 
 from api.rest.routes.jobs import fingerprint_spec
-from orchestrator.jobs.model.stops import Stop, StopCause
+from orchestrator.jobs.model.states import Stop, StopCause
 from orchestrator.jobs.spec.job_spec import JobSpec
 from tests.api.conftest import Running
 

@@ -11,7 +11,7 @@ import pytest
 from api.rest import log_stream
 from tests.api.conftest import Running
 from tests.api.job_logs import Logs
-from workers.logs.timestamps import RECORD
+from workers.logs.parts import RECORD
 
 
 def second(number: int) -> str:

@@ -10,7 +10,7 @@ import httpx
 import pytest
 from sqlalchemy import event
 
-from orchestrator.database import write_probe
+from orchestrator.database import engine as write_probe
 from tests.api.conftest import Running
 from tests.api.monitoring import scrape
 

@@ -11,8 +11,7 @@ import pytest
 from keepstep import Client
 from keepstep.client import ApiError
 from orchestrator.nodes.rules.plan import NodePlanInput, plan_nodes
-from orchestrator.notifications.service.dispatcher import NotificationDispatcher
-from orchestrator.notifications.service.targets import TargetService
+from orchestrator.notifications.service import NotificationDispatcher, TargetService
 from tests.api.awkward_texts import EVIL, PROSE, control_characters
 from tests.api.cli.calls import in_terminal, keepstep
 from tests.api.conftest import Running

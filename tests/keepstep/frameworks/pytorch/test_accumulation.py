@@ -11,10 +11,10 @@ import torch
 from torch.nn.parallel import DistributedDataParallel
 
 from keepstep.frameworks.pytorch.adapter import TorchAdapter
-from keepstep.frameworks.pytorch.state.accumulation import REGULAR_STEPS, AccumulationTracker, restore_window
+from keepstep.frameworks.pytorch.state.gradients import REGULAR_STEPS, AccumulationTracker, restore_window
 from keepstep.protocol.rank_config import read_environment
-from keepstep.run.window_watch import LONGEST_WINDOW
-from keepstep.snapshot.formats.slots import list_snapshots
+from keepstep.run.training import LONGEST_WINDOW
+from keepstep.snapshot.slots import list_snapshots
 from tests.keepstep.frameworks.torch_runs import torch_run
 from tests.keepstep.local_runs import note_texts
 

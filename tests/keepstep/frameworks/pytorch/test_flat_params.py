@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from keepstep.snapshot.formats.slots import pinned_steps
+from keepstep.snapshot.slots import pinned_steps
 from tests.keepstep.frameworks.exact_resume import step_lines
 from tests.keepstep.frameworks.sharded_runs import ShardedRuns
 from tests.keepstep.warm import Warm

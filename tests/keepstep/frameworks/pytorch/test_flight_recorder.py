@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from keepstep.frameworks.pytorch.distributed.flight_recorder import summarize_dumps
+from keepstep.frameworks.pytorch.flight_recorder import summarize_dumps
 
 ENTRY = {
     "profiling_name": "nccl:all_reduce", "process_group": ["0", "default_pg"], "pg_id": 0, "thread_id": "main", "is_p2p": False,

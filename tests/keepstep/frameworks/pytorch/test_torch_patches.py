@@ -48,7 +48,7 @@ def test_all_optional_patches_can_be_turned_off(warm: Warm, shm: Path) -> None:
 OTHER_SIGNATURE = """
 import importlib
 import torch.distributed.distributed_c10d as c10d
-import keepstep.frameworks.pytorch.distributed.process_groups as group
+import keepstep.frameworks.pytorch.process_groups as group
 create = c10d._new_process_group_helper.__wrapped__
 c10d._new_process_group_helper = lambda *args, **options: create(*args, **options)
 importlib.reload(group)

@@ -11,7 +11,7 @@ import pytest
 
 from keepstep.client.errors import BadInput
 from keepstep.client.submission import job_file
-from keepstep.launcher.command.translation import ACCELERATE, TOOLS, rank_command
+from keepstep.launcher.command.command_line import ACCELERATE, TOOLS, rank_command
 from keepstep.launcher.preload.launch_settings import apply_launch
 from keepstep.protocol.messages import LauncherConfig
 from tests.workers.local_ranks import ranked

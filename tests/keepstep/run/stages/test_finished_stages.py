@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from keepstep.frameworks.plain import PlainAdapter
+from keepstep.frameworks.base import PlainAdapter
 from keepstep.protocol.rank_config import TORCHRUN_VARIABLE, read_environment
 from keepstep.protocol.status_page import StatusPage
 from keepstep.run.api import Run

@@ -18,13 +18,13 @@ import torch
 
 from keepstep.common.script_loops import read_surroundings
 from keepstep.common.user_code import UserFrame
-from keepstep.frameworks.plain import PlainAdapter
+from keepstep.frameworks.base import PlainAdapter
 from keepstep.frameworks.pytorch.adapter import TorchAdapter
 from keepstep.protocol.notes import read_notes
 from keepstep.protocol.rank_config import read_environment
 from keepstep.protocol.status_page import StatusPage
 from keepstep.run.api import Run
-from keepstep.state.stage_keys import StageKey, StageSummary, find_saved_stage
+from keepstep.state.saved_stages import StageKey, StageSummary, find_saved_stage
 from keepstep.state.tree import StateError
 from tests.keepstep.frameworks.exact_resume import step_lines
 from tests.keepstep.local_runs import note_texts, plain_run, store_checkpoint

@@ -11,10 +11,10 @@ import pytest
 
 import keepstep
 from keepstep.protocol.rank_config import RankPosition
+from keepstep.snapshot.checkpoint_format import IncompatibleCheckpoint, parse_manifest
 from keepstep.snapshot.checkpoints.contents import CheckpointContents, FileExtent
-from keepstep.snapshot.formats.blocks import BLOCK
-from keepstep.snapshot.formats.checkpoint_format import IncompatibleCheckpoint, parse_manifest
-from keepstep.snapshot.formats.slots import SectionKind, list_snapshots
+from keepstep.snapshot.layout import BLOCK
+from keepstep.snapshot.slots import SectionKind, list_snapshots
 from keepstep.snapshot.writing.writer import SnapshotWriter
 from keepstep.state.tree import StateError
 from tests.keepstep.local_runs import flip_in_slot, store_checkpoint

@@ -17,7 +17,7 @@ from torch import nn
 
 import keepstep
 from keepstep.protocol.rank_config import RankPosition
-from keepstep.snapshot.checkpoints.export import VALUES
+from keepstep.snapshot.checkpoints.checkpoint import VALUES
 from keepstep.snapshot.writing.writer import SnapshotWriter
 from keepstep.state.shards import ARRAY, SCATTERED, make_sharded_node
 from keepstep.state.tree import StateError

@@ -17,10 +17,10 @@ from keepstep.protocol.notes import read_notes
 from keepstep.protocol.rank_config import RankPosition, RestoreConfig
 from keepstep.protocol.reasons import EventReason
 from keepstep.run.api import Run
-from keepstep.snapshot.formats.slots import list_snapshots, pinned_steps, slot_path, unpin_snapshots
+from keepstep.snapshot.slots import list_snapshots, pinned_steps, slot_path, unpin_snapshots
 from keepstep.snapshot.writing.admission import NoRoomForSnapshots, count_fitting_slots
 from keepstep.snapshot.writing.writer import SnapshotWriter
-from keepstep.system import cgroups, free_memory
+from keepstep.system import resource_limits
 from tests.keepstep.local_runs import plain_run
 
 STATE = {"w": np.zeros(100_000)}
@@ -34,8 +34,8 @@ def leave(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Leave:
     """Pretend that the machine has room for this many more slots."""
 
     def left(slots: float) -> None:
-        (tmp_path / "meminfo").write_text(f"MemTotal: 99 kB\nMemAvailable: {int(slots * SLOT * free_memory.MARGIN) // 1024 + 1} kB\n")
-        monkeypatch.setattr(free_memory, "MEMINFO", tmp_path / "meminfo")
+        (tmp_path / "meminfo").write_text(f"MemTotal: 99 kB\nMemAvailable: {int(slots * SLOT * resource_limits.MARGIN) // 1024 + 1} kB\n")
+        monkeypatch.setattr(resource_limits, "MEMINFO", tmp_path / "meminfo")
 
     return left
 
@@ -65,7 +65,7 @@ def test_a_slot_that_another_rank_is_still_allocating_counts_as_held(shm: Path, 
 
 def test_files_in_the_cache_make_room_for_the_first_slot(shm: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A container that has read its dataset twice is full of active files."""
-    monkeypatch.setattr(cgroups, "ROOT", tmp_path)
+    monkeypatch.setattr(resource_limits, "ROOT", tmp_path)
     for folder in (tmp_path, tmp_path / "memory"):
         folder.mkdir(exist_ok=True)
         (folder / "memory.max").write_text(f"{10 * SLOT}\n")

@@ -14,9 +14,8 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from keepstep.snapshot.formats.blocks import BLOCK
-from keepstep.snapshot.formats.layout import LARGE
-from keepstep.snapshot.writing.outline import TreeOutline
+from keepstep.snapshot.layout import BLOCK, LARGE
+from keepstep.snapshot.writing.plan import TreeOutline
 from keepstep.state.tree import encode_scalars, fill_skeleton, flatten_tree, unflatten_tree
 from tests.keepstep.restored import round_trip
 from tests.keepstep.snapshot.random_trees import keys, same, trees

@@ -13,10 +13,9 @@ import pytest
 import torch
 
 from keepstep.protocol.rank_config import RankPosition
-from keepstep.snapshot.formats.blocks import BLOCK
-from keepstep.snapshot.formats.layout import LARGE
-from keepstep.snapshot.formats.slots import HEADER, list_snapshots, open_slot, slot_path
-from keepstep.snapshot.transfer.fingerprint import WORDS, fingerprint_tensors
+from keepstep.snapshot.layout import BLOCK, LARGE
+from keepstep.snapshot.slots import HEADER, list_snapshots, open_slot, slot_path
+from keepstep.snapshot.writing.frozen_arrays import WORDS, fingerprint_tensors
 from keepstep.snapshot.writing.writer import SnapshotWriter
 from tests.keepstep.restored import read_snapshot
 

@@ -8,10 +8,10 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from keepstep.protocol.node_files import RoundFiles, RoundVerdict
 from keepstep.protocol.rank_config import RankPosition
-from keepstep.protocol.round_files import RoundFiles, RoundVerdict
 from keepstep.run.stages.handover import StageHandover
-from keepstep.snapshot.formats.slots import list_snapshots, pinned_steps, unpin_snapshots
+from keepstep.snapshot.slots import list_snapshots, pinned_steps, unpin_snapshots
 from keepstep.snapshot.writing.admission import SPARE_COPY_BYTES
 from keepstep.snapshot.writing.writer import SnapshotWriter
 from tests.keepstep.local_runs import plain_run

@@ -7,9 +7,8 @@ import pytest
 from orchestrator.cluster.driver.monitors import NAME_SHARED, MonitoredNode, pass_on_faults, report_machine
 from workers.contract.health import GpuUsage, HealthReport, Usage
 from workers.health.config_files import load_config
-from workers.health.machine_reports import add_conditions, merge_usage
 from workers.health.monitor import list_all_conditions
-from workers.health.monitor_state import MonitorState, dump_monitor_state, load_monitor_state
+from workers.health.monitor_state import MonitorState, add_conditions, dump_monitor_state, load_monitor_state, merge_usage
 from workers.health.tracking import ConditionOnset, HealthState
 
 RULES = load_config().rules

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from orchestrator.cluster import session
-from orchestrator.cluster.processes import cluster_record, cluster_starter, embedded_cluster
+from orchestrator.cluster.processes import cluster_record, embedded_cluster
 from orchestrator.errors import Unavailable
 
 IDLE, BURNING = (0.1, 0.1, 0.1), (900.0, 900.0, 900.0)
@@ -25,7 +25,7 @@ def tries(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     def launch(state_dir: Path, cluster: cluster_record.ClusterRecord, limit_s: float) -> str:
         begun.append(cluster.id)
         if len(begun) < 3:
-            raise cluster_starter.ClusterStartError("Ray did not start: too slow")
+            raise embedded_cluster.ClusterStartError("Ray did not start: too slow")
         return "127.0.0.1:1"
 
     monkeypatch.setattr(embedded_cluster, "launch_cluster", launch)
@@ -45,7 +45,7 @@ def test_a_busy_machine_gets_three_tries(tmp_path: Path, tries: list[str], monke
 
 def test_an_idle_machine_gets_one(tmp_path: Path, tries: list[str], monkeypatch: pytest.MonkeyPatch) -> None:
     load(monkeypatch, IDLE)
-    with pytest.raises(cluster_starter.ClusterStartError, match=r"too slow$"):
+    with pytest.raises(embedded_cluster.ClusterStartError, match=r"too slow$"):
         embedded_cluster.start_cluster(tmp_path)
     assert len(tries) == 1
     assert list(tmp_path.iterdir()) == []

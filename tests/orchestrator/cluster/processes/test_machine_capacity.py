@@ -8,11 +8,11 @@ from typing import Any
 import pytest
 
 from keepstep.client.errors import SettingsError
-from keepstep.system import cgroups
+from keepstep.system import resource_limits
 from orchestrator.cluster.processes.capacity import usable_cpus, usable_memory
 from orchestrator.cluster.processes.ray_node import MachineOptions
-from orchestrator.nodes.model.names import name_of_raylet
-from workers.system.node_tasks import cleanup_site, find_successors
+from orchestrator.nodes.model.node import name_of_raylet
+from workers.system.ray_workers import cleanup_site, find_successors
 
 IP = "10.0.0.7"
 
@@ -56,11 +56,11 @@ def test_a_name_must_suit_routes_commands_and_files(name: str) -> None:
 def test_limits_of_both_versions(tmp_path: Path, files: dict[str, str], cpus: list[float], memory: list[int]) -> None:
     for name, text in files.items():
         (tmp_path / name).write_text(f"{text}\n")
-    assert (list(cgroups.cpu_limits([tmp_path])), list(cgroups.memory_limits([tmp_path]))) == (cpus, memory)
+    assert (list(resource_limits.cpu_limits([tmp_path])), list(resource_limits.memory_limits([tmp_path]))) == (cpus, memory)
 
 
 def test_the_outermost_cgroup_limits_the_offer(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(cgroups, "ROOT", tmp_path)
+    monkeypatch.setattr(resource_limits, "ROOT", tmp_path)
     for root in (tmp_path, tmp_path / "cpu", tmp_path / "memory"):
         root.mkdir(exist_ok=True)
         (root / "cpu.max").write_text("50000 100000")

@@ -15,7 +15,7 @@ from tests.orchestrator.control_plane import SimulatedPlane
 from tests.orchestrator.make import ROOTS, SILENT
 from tests.simulation.group import SimGroup
 from workers.contract.messages import GroupPhase
-from workers.policy.checkpoints.final_checkpoint import SAVE_STALL_S
+from workers.policy.final_checkpoint import SAVE_STALL_S
 
 
 def trains(control_plane: SimulatedPlane) -> tuple[Job, SimGroup]:

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from orchestrator.accounts.model.projects import Project
-from orchestrator.costs.model.cost_limits import CostLimit
+from orchestrator.accounts.model import Project
+from orchestrator.costs.model import CostLimit
 from orchestrator.errors import RefusedError
 from orchestrator.jobs.model.entities import Job
 from orchestrator.jobs.model.states import JobState

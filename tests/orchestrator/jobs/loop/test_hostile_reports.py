@@ -17,7 +17,7 @@ from orchestrator.errors import RefusedError, UnreadableRecordError
 from orchestrator.jobs.model.actions import JobUpdate
 from orchestrator.jobs.model.entities import GroupView, Job, JobEvent
 from orchestrator.jobs.model.states import JobState
-from orchestrator.jobs.service.live_inspection import LiveJobService
+from orchestrator.jobs.service.live_jobs import LiveJobService
 from orchestrator.jobs.store.sql_store import SqlStore
 from tests.orchestrator.control_plane import SimulatedPlane
 from workers.contract.messages import (

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from orchestrator.accounts.model.permissions import UserRole
+from orchestrator.accounts.model import UserRole
 from orchestrator.accounts.principal import Principal
 from orchestrator.errors import ForbiddenError, RefusedError
 from orchestrator.jobs.model.entities import Job

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from orchestrator.accounts.model.permissions import UserRole
+from orchestrator.accounts.model import UserRole
 from orchestrator.accounts.principal import Principal
 from orchestrator.errors import ForbiddenError
 from orchestrator.jobs.model.entities import Job

@@ -18,7 +18,7 @@ from orchestrator.jobs.model.entities import Job
 from orchestrator.jobs.model.states import JobState
 from orchestrator.jobs.service.secrets import JobSecrets
 from orchestrator.jobs.store.sql_store import SqlStore
-from orchestrator.scheduling.model.outcomes import JobPlacement
+from orchestrator.scheduling.model import JobPlacement
 from tests.orchestrator.control_plane import SimulatedPlane
 from tests.orchestrator.make import spec
 

@@ -10,7 +10,7 @@ import pytest
 
 from orchestrator.jobs.model.entities import Job
 from orchestrator.jobs.model.states import JobState
-from orchestrator.jobs.rules.lifecycle.broken_jobs import PAUSE_S
+from orchestrator.jobs.rules.plan import PAUSE_S
 from tests.orchestrator.control_plane import SimulatedPlane
 
 BreakRule = Callable[[str, Job], None]

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from orchestrator.jobs.rules.submission.missing_script import MissingScript, explain_missing, find_script
+from orchestrator.jobs.rules.submission import MissingScript, explain_missing, find_script
 from orchestrator.jobs.spec.job_spec import JobSpec
 
 FILES = ["train.py", "run.sh", "old/train.py", "my code/", "my code/evaluate.py", "app/__main__.py", "tools.zip"]

@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from orchestrator.costs.model.periods import AttemptMeter
+from orchestrator.costs.model import AttemptMeter
 from orchestrator.jobs.model.entities import ClusterView
-from orchestrator.jobs.model.states import JobState
-from orchestrator.jobs.model.stops import Stop, StopCause
+from orchestrator.jobs.model.states import JobState, Stop, StopCause
 from orchestrator.jobs.rules.plan import plan_jobs
 from tests.orchestrator.make import NOW, ROOTS, attempt, job, node, seen
 

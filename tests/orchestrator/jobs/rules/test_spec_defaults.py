@@ -6,11 +6,11 @@ from typing import Any
 
 import pytest
 
-from orchestrator.jobs.rules.submission.spec_defaults import apply_defaults, derive_name
+from orchestrator.jobs.rules.submission import apply_defaults, derive_name
 from orchestrator.jobs.spec.errors import InvalidSpecError
 from orchestrator.nodes.model.node import Node, NodeState
-from orchestrator.scheduling.rules.node_capacity import idle_pool
-from orchestrator.scheduling.rules.obstacles import explain_unschedulable
+from orchestrator.scheduling.rules.explanations import explain_unschedulable
+from orchestrator.scheduling.rules.requests import idle_pool
 from tests.orchestrator.make import node, spec
 
 LARGE = node("large", 96, 8, 1000, labels={"gpu_type": "H100"})

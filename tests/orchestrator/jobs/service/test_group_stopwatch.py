@@ -6,7 +6,7 @@ import pytest
 
 from orchestrator.jobs.model.entities import GroupView
 from orchestrator.jobs.model.states import AttemptState as A
-from orchestrator.jobs.service.group_stopwatch import MAX_COUNTED_GAP_S, GroupStopwatch
+from orchestrator.jobs.service.observer import MAX_COUNTED_GAP_S, GroupStopwatch
 from tests.orchestrator.make import ABSENT, SILENT, UNKNOWN, attempt, seen
 
 KEY = ("job-aaaaaaaaaaaa", 1)

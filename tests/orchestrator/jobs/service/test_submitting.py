@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from orchestrator.errors import RefusedError
-from orchestrator.scheduling.model.outcomes import JobPlacement, WaitExplanation
+from orchestrator.scheduling.model import JobPlacement, WaitExplanation
 from tests.orchestrator.control_plane import SimulatedPlane
 from tests.orchestrator.jobs.service.outcomes import error_code
 from tests.orchestrator.make import spec

@@ -8,13 +8,12 @@ from pathlib import Path
 
 import pytest
 
-from orchestrator.accounts.model.permissions import Permission, UserRole
+from orchestrator.accounts.model import Permission, UserRole
 from orchestrator.accounts.principal import Principal
 from orchestrator.errors import ForbiddenError, Unavailable
 from orchestrator.jobs.model.actions import JobUpdate
 from orchestrator.jobs.model.entities import JobEvent
-from orchestrator.jobs.model.states import JobState
-from orchestrator.jobs.model.stops import Stop, StopCause
+from orchestrator.jobs.model.states import JobState, Stop, StopCause
 from orchestrator.jobs.rules.lifecycle.allowed_requests import TABLE, EffectiveState, JobVerb, VerbEffect
 from tests.orchestrator.control_plane import SimulatedPlane
 from tests.orchestrator.jobs.service.outcomes import error_code

@@ -3,9 +3,8 @@
 import pytest
 from pydantic import ValidationError
 
-from orchestrator.jobs.spec.errors import FieldError, list_field_errors
+from orchestrator.jobs.spec.errors import REMEDY_BY_REMOVED_FIELD, FieldError, list_field_errors
 from orchestrator.jobs.spec.job_spec import JobSpec
-from orchestrator.jobs.spec.removed import REMEDY_BY_REMOVED_FIELD
 
 
 @pytest.mark.parametrize(("name", "remedy"), REMEDY_BY_REMOVED_FIELD.items())

@@ -10,7 +10,7 @@ from threading import Barrier
 
 import pytest
 
-from keepstep.snapshot.formats.checkpoint_format import folder_name
+from keepstep.snapshot.checkpoint_format import folder_name
 from orchestrator.errors import SourceDeletedError
 from orchestrator.jobs.model.references import DataReference, ReferenceKind
 from orchestrator.jobs.service.submission import new_job_id

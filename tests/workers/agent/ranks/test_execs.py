@@ -16,16 +16,18 @@ from unittest.mock import patch
 
 import pytest
 
-from keepstep.common.network.tunnel import Tunnel
-from keepstep.common.validation.secret_masking import EchoStreamMasker, SecretMask
+from keepstep.common.secrets import EchoStreamMasker, SecretMask
+from keepstep.common.tunnel import Tunnel
 from keepstep.system.process_tree import read_process_state
 from tests.workers.local_agents import SCRIPT, Led, led, led_spec
 from workers.agent.actor import Agent
 from workers.agent.ranks import execs
-from workers.contract.execs import ExecInput, ExecOrder, Terminal
 from workers.contract.orders import (
     CloseAgent,
+    ExecInput,
+    ExecOrder,
     ShowStacks,
+    Terminal,
 )
 from workers.contract.secrets import Secrets
 

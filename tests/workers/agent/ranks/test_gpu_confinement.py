@@ -9,8 +9,8 @@ import pytest
 from tests.orchestrator.make import spec as job_spec
 from tests.workers.local_agents import led, led_spec
 from tests.workers.make import spec
+from workers.agent.ranks.rank_environment import launcher_environment
 from workers.contract.secrets import Secrets
-from workers.launchers.rank_environment import launcher_environment
 
 CUDA, HIP, ROCR = "CUDA_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES"
 

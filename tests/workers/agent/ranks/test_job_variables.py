@@ -10,10 +10,10 @@ from pathlib import Path
 import pytest
 
 from keepstep.cli import spec_overrides
-from keepstep.common.validation.env_expansion import MAX_INSERTED, VariableExpansion
+from keepstep.common.env_expansion import MAX_INSERTED, VariableExpansion
 from keepstep.protocol.reasons import EventReason
 from tests.workers.local_agents import SCRIPT, led, led_spec
-from workers.contract.execs import ExecOrder
+from workers.contract.orders import ExecOrder
 from workers.contract.secrets import Secrets
 
 NODE = {"A": "a b", "EMPTY": "", "PRICE": "$A"}

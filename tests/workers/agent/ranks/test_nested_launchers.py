@@ -72,7 +72,7 @@ torch.multiprocessing.start_processes(train, nprocs=2, start_method="fork")
 """
 LAUNCHES = """
 import os, sys
-from keepstep.launcher.nested_launch import run_rank_process
+from keepstep.launcher.launch_tools import run_rank_process
 run_rank_process(sys.argv[1:], os.environ)
 """
 exhaustive = partial(pytest.param, marks=pytest.mark.exhaustive)

@@ -14,10 +14,10 @@ from itertools import count
 
 import pytest
 
-from keepstep.common.network.tunnel import Tunnel
+from keepstep.common.tunnel import Tunnel
 from keepstep.system.tcp_sockets import is_own_address
 from workers.agent.ranks import port_forwarding
-from workers.contract.execs import ExecInput
+from workers.contract.orders import ExecInput
 
 pytestmark = pytest.mark.slow
 needs_ipv6 = pytest.mark.skipif(not is_own_address(IPv6Address("::1")), reason="this machine has no ::1")
@@ -118,7 +118,7 @@ def test_connections_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
             assert sorted(await asyncio.gather(*map(ends.echo, [b"a"] * 3))) == [b"", b"a", b"a"]
             assert await ends.echo(b"b") == b"b"
 
-    monkeypatch.setattr("keepstep.common.network.tunnel.MAX_CONNECTIONS", 2)
+    monkeypatch.setattr("keepstep.common.tunnel.MAX_CONNECTIONS", 2)
     with echo_in_job() as (port, _):
         asyncio.run(check(port))
 

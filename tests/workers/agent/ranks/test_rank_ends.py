@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from keepstep.frameworks.registry import ABORTED_BY_JAX
-from keepstep.snapshot.formats.slots import list_snapshots
+from keepstep.snapshot.slots import list_snapshots
 from keepstep.system.accelerators.error_texts import ABORTED_BY_GLOO
 from tests.workers.local_ranks import ranked
 from workers.policy.diagnosis.verdict import is_secondary_failure

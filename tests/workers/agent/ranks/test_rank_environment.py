@@ -15,10 +15,10 @@ from keepstep.protocol.rank_config import read_environment
 from keepstep.protocol.report import Source
 from keepstep.system.accelerators.vendors import listed_gpus
 from tests.workers.make import GENERATION, NOTHING, order, spec
+from workers.agent.ranks.rank_environment import launcher_environment, rank_environment
 from workers.contract.agent_messages import LaunchOrder, RestoreOrder
 from workers.contract.messages import Origin
-from workers.launchers.rank_environment import launcher_environment, rank_environment
-from workers.network.interfaces import find_interface
+from workers.system.network import find_interface
 
 TORCHRUN = {
     "RANK": "3",

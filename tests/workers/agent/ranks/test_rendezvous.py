@@ -21,7 +21,7 @@ pytestmark = pytest.mark.exhaustive
 @pytest.fixture(autouse=True)
 def time_to_import_torch(monkeypatch: pytest.MonkeyPatch) -> None:
     """Unlike that of a PyTorch job, the launcher of these tests has not imported it yet."""
-    monkeypatch.setattr("workers.agent.ranks.rendezvous.OPEN_TIMEOUT_S", 120.0)
+    monkeypatch.setattr("workers.agent.ranks.launcher_client.OPEN_TIMEOUT_S", 120.0)
 
 
 def listener(one: Ranked, port: int) -> int:

@@ -15,7 +15,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from keepstep.common.network.untrusted_peers import (
+from keepstep.common.untrusted_peers import (
     MAX_NOTES,
     describe_untrusted_peer,
     report_untrusted_peer,

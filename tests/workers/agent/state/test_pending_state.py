@@ -10,11 +10,11 @@ from pathlib import Path
 import pytest
 
 from keepstep.protocol.report import RankPhase, Source
-from keepstep.snapshot.formats.slots import iter_headers, list_snapshots
+from keepstep.snapshot.slots import iter_headers, list_snapshots
 from tests.keepstep.peer_nodes import flip
 from tests.workers.local_agents import led, led_spec
 from workers.agent.actor import Agent
-from workers.agent.state import snapshot_survey
+from workers.agent.state import node_snapshots
 from workers.contract.agent_messages import FetchPlan, RestoreOrder
 from workers.contract.orders import FetchParts
 from workers.policy.model.actions import AllowRestore
@@ -37,7 +37,7 @@ time.sleep(600)
 
 @pytest.fixture(autouse=True)
 def _all_snapshots_are_large(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(snapshot_survey, "SMALL_SNAPSHOT_BYTES", 0)
+    monkeypatch.setattr(node_snapshots, "SMALL_SNAPSHOT_BYTES", 0)
 
 
 def steps(agent: Agent) -> list[int]:

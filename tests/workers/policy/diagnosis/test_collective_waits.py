@@ -8,8 +8,7 @@ import pytest
 
 from tests.workers.make import NOW, rank, spec
 from workers.contract.agent_messages import CollectiveWait, ProcessStack, RankStacks
-from workers.policy.diagnosis.collective_waits import is_overdue
-from workers.policy.diagnosis.hang_proof import GroupSilence, is_hang_proven, judge_hang
+from workers.policy.diagnosis.hang_proof import GroupSilence, is_hang_proven, is_overdue, judge_hang
 
 SPINS = ProcessStack(1, "R", ("main (train.py:9)",), "main (train.py:9)", is_active=True)
 IN_TORCH = replace(SPINS, frames=("wait (torch/distributed/fsdp/_runtime_utils.py:5)", *SPINS.frames))

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from keepstep.protocol.reasons import Reason
-from orchestrator.jobs.rules.insights.recovery_advice import advise_on_recovery
+from orchestrator.jobs.rules.insights.advice import advise_on_recovery
 from tests.workers.make import NOW, group, look, rank, ranks_seen, recovery, silent, spec, stacks, status
 from workers.contract.agent_messages import KernelWait
 from workers.contract.messages import FailureClass, FollowUp, RankReport

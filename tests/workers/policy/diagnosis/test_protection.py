@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from keepstep.protocol.protection import NEVER_RESTORES, ProtectionLevel, ProtectionReport
 from keepstep.protocol.reasons import Reason
+from keepstep.protocol.report import NEVER_RESTORES, ProtectionLevel, ProtectionReport
 from tests.workers.make import (
     GENERATION,
     NOW,

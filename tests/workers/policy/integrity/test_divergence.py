@@ -26,13 +26,13 @@ from tests.workers.make import (
 )
 from workers.contract.messages import RankReport
 from workers.contract.protection import Rollback
-from workers.policy.checkpoints.retention import plan_pruning
+from workers.policy.checkpointing import plan_pruning
 from workers.policy.endings import ON_REQUEST, SUCCESS
 from workers.policy.integrity.divergence import handle_divergence
 from workers.policy.integrity.rollback import abandon_states, drop_abandoned, keep_good_checkpoint
 from workers.policy.machine import decide_group
+from workers.policy.model.actions import SaveCheckpoint
 from workers.policy.model.causes import FailureCause
-from workers.policy.model.checkpoint_actions import SaveCheckpoint
 from workers.policy.model.group import Group
 from workers.policy.model.states import Saving, State, Terminating, Training
 

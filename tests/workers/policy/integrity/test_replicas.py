@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from keepstep.protocol.replicas import ReplicaDigest
+from keepstep.protocol.verification import ReplicaDigest
 from orchestrator.nodes.rules.suspects import gives_strike
 from tests.workers.make import GENERATION, NOW, chosen_state, event_reasons, group, held, look, rank, reason_of, spec, status, with_memory
 from tests.workers.make import found as stored
@@ -15,16 +15,16 @@ from workers.contract.protection import Rollback
 from workers.policy.endings import SUCCESS
 from workers.policy.integrity.replicas import judge_digests, name_arrays
 from workers.policy.machine import decide_group
-from workers.policy.model.checkpoint_actions import (
+from workers.policy.model.actions import (
     DifferenceNamed,
     NameDifference,
     SaveCheckpoint,
 )
 from workers.policy.model.group import GroupDecision
+from workers.policy.model.group_state import ReplicaDifference
 from workers.policy.model.observation import GroupObservation
-from workers.policy.model.replica_state import ReplicaDifference
 from workers.policy.model.states import Restoring, Saving, Stopping, Training
-from workers.policy.snapshots.restore_plan import find_state_in_memory
+from workers.policy.restore_plan import find_state_in_memory
 
 
 @pytest.mark.parametrize(("values", "outlier"), [("ab", None), ("baa", 0), ("aabb", None), ("aabbaa", 2), ("abacaa", None), ("abc", None)])

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from tests.workers.make import NOW, rank, status
-from workers.coordinator.clock_offsets import ClockOffset, shift_to_local_clock
+from workers.policy.model.observation import ClockOffset, shift_to_local_clock
 
 
 def test_all_times_of_a_node_whose_clock_is_ahead_move_back() -> None:

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from keepstep.protocol.protection import NEVER_RESTORES
+from keepstep.protocol.report import NEVER_RESTORES
 from tests.workers.make import NOTHING, NOW, group, rank, spec
 from workers.contract.messages import Failure, FailureClass
 from workers.policy.diagnosis.protection import DECLARED

@@ -25,7 +25,7 @@ from workers.policy.model.actions import TakeStacks
 from workers.policy.model.group import REPEAT_S, Group
 from workers.policy.model.observation import GroupObservation
 from workers.policy.model.states import Training
-from workers.policy.recovery.hang_check import AGAIN_S, LOST_S, STACKS_S
+from workers.policy.recovery.rank_watch import AGAIN_S, LOST_S, STACKS_S
 
 STUCK = (still(0, REDUCE), still(1, ON_A_LOCK))
 WORKS = (still(0, REDUCE), still(1, SLEEPS, KernelWait.SOMETHING))

@@ -32,16 +32,15 @@ from tests.workers.make import (
     status,
     summarize,
 )
-from workers.contract.assignment import Assignment
+from workers.contract.group_spec import Assignment
 from workers.contract.health import NodeFault
 from workers.contract.messages import FailureClass, NodePlace, Outcome, RankReport
 from workers.policy.diagnosis.verdict import FailureVerdict
 from workers.policy.machine import decide_group
-from workers.policy.model.actions import ReadHealth
+from workers.policy.model.actions import CheckpointSaved, CheckpointVerified, ReadHealth, SaveCheckpoint, TaskFailed, VerifyCheckpoint
 from workers.policy.model.causes import FailureCause
-from workers.policy.model.checkpoint_actions import CheckpointSaved, CheckpointVerified, SaveCheckpoint, TaskFailed, VerifyCheckpoint
 from workers.policy.model.group import Group, GroupDecision
-from workers.policy.model.membership import BROKEN_S, GRANT_S, SpareNode
+from workers.policy.model.group_state import BROKEN_S, GRANT_S, SpareNode
 from workers.policy.model.observation import AgentObservation, HealthReading
 from workers.policy.model.states import Ended, Gathering, Saving, Stopping, Training
 from workers.policy.recovery.budget import charge_failure

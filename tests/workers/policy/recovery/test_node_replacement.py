@@ -32,17 +32,15 @@ from tests.workers.make import (
     summarize,
 )
 from workers.contract.agent_messages import BrokenLink, SnapshotCopy
-from workers.contract.assignment import Assignment
+from workers.contract.group_spec import Assignment
 from workers.contract.health import NodeFault
 from workers.contract.messages import NodePlace, Outcome, RankReport
+from workers.policy.active_nodes import SHORT_SHUN_S, SHUN_S, build_node_report, choose_active_nodes, update_membership
+from workers.policy.lost_nodes import find_lost_nodes
 from workers.policy.machine import decide_group
-from workers.policy.membership.active_nodes import SHORT_SHUN_S, SHUN_S, build_node_report, choose_active_nodes, update_membership
-from workers.policy.membership.lost_nodes import find_lost_nodes
-from workers.policy.model.actions import PauseRanks, ReleaseNode
-from workers.policy.model.checkpoint_actions import SaveCheckpoint
+from workers.policy.model.actions import PauseRanks, ReleaseNode, SaveCheckpoint
 from workers.policy.model.group import Group
-from workers.policy.model.group_state import EndRequest
-from workers.policy.model.membership import SpareNode
+from workers.policy.model.group_state import EndRequest, SpareNode
 from workers.policy.model.observation import AgentObservation, GroupObservation
 from workers.policy.model.states import Ended, Gathering, Need, Pausing, Restoring, State, Stopping, Terminating, Training
 

@@ -13,7 +13,7 @@ from workers.policy.machine import decide_group
 from workers.policy.model.actions import PauseRanks, StopRanks, TerminateRanks
 from workers.policy.model.observation import NodeShutdown
 from workers.policy.model.states import Ended, Saving, State, Stopping, Training
-from workers.policy.recovery.node_shutdowns import have_all_ranks_ended
+from workers.policy.recovery.planned_moves import have_all_ranks_ended
 
 NEW, OLD, LATE = (NodeShutdown(NOW - age_s, NOW - age_s + 300) for age_s in (0, 5, 151))
 OWN_CHECKPOINTS = {"restored_at": None}

@@ -10,10 +10,10 @@ from keepstep.protocol.report import RankPhase
 from tests.workers.make import GENERATION, NOW, TRAINS, idle, rank
 from workers.contract.group_spec import grace_period
 from workers.contract.messages import Vacate
-from workers.policy.model.checkpoint_actions import SaveCheckpoint
+from workers.policy.endings import must_vacate
+from workers.policy.model.actions import SaveCheckpoint
 from workers.policy.model.observation import NodeShutdown
 from workers.policy.model.states import Pausing
-from workers.policy.preemption import must_vacate
 from workers.policy.recovery.planned_moves import plan_move
 
 

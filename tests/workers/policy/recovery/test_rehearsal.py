@@ -7,9 +7,8 @@ from typing import Any
 
 import pytest
 
-from keepstep.protocol.protection import NEVER_RESTORES
 from keepstep.protocol.reasons import EventReason
-from keepstep.protocol.report import MeasuredSaves
+from keepstep.protocol.report import NEVER_RESTORES, MeasuredSaves
 from keepstep.protocol.verification import Verification
 from tests.workers.make import (
     GENERATION,

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from keepstep.protocol.protection import NEVER_RESTORES
+from keepstep.protocol.report import NEVER_RESTORES
 from tests.workers.make import NOW, error, group, idle, look, outcome_of, recovery, silent, spec, status
 from workers.contract.agent_messages import ScriptCheckpointStatus
 from workers.contract.group_spec import ResumePolicy
@@ -15,7 +15,7 @@ from workers.contract.messages import Failure, FailureClass, Incident, Outcome, 
 from workers.policy.machine import decide_group
 from workers.policy.model.group import Group
 from workers.policy.model.states import Gathering, State, Stopping, Training
-from workers.policy.recovery.script_checkpoints import list_rejected
+from workers.policy.recovery.on_failure import list_rejected
 
 ENDED = silent(0, state=RankState.EXITED, ended_at=NOW - 0.01)
 KILLED = replace(ENDED, signal=9)

@@ -35,12 +35,12 @@ from tests.workers.make import (
 )
 from workers.contract.agent_messages import SnapshotCopy, StorageStatus
 from workers.contract.messages import FailureClass, Outcome, RankReport
-from workers.policy.checkpoints.schedule import storage_backoff_s
+from workers.policy.checkpoint_schedule import storage_backoff_s
 from workers.policy.diagnosis.verdict import FailureVerdict
 from workers.policy.endings import ON_REQUEST, SUCCESS
 from workers.policy.machine import decide_group
+from workers.policy.model.actions import CheckpointState, RequestCheckpoint, TaskFailed
 from workers.policy.model.causes import FailureCause
-from workers.policy.model.checkpoint_actions import CheckpointState, RequestCheckpoint, TaskFailed
 from workers.policy.model.group_phase import describe_phase
 from workers.policy.model.observation import GroupObservation
 from workers.policy.model.states import (
@@ -55,7 +55,7 @@ from workers.policy.model.states import (
     Stopping,
     StorageWait,
 )
-from workers.policy.recovery.storage_wait import FREE_NODES_S, blame_storage
+from workers.policy.recovery.readiness import FREE_NODES_S, blame_storage
 
 FINE, AWAY, FULL, PROBING = StorageStatus(), StorageStatus("I/O error"), StorageStatus(None, "full"), StorageStatus(is_probing=True)
 DAY = 86_400.0

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from keepstep.protocol.report import StepTimes
-from orchestrator.costs.model.periods import AttemptMeter
+from orchestrator.costs.model import AttemptMeter
 from orchestrator.jobs.rules.insights.bottleneck import find_bottleneck
 from tests.orchestrator import make
 from tests.orchestrator.bottlenecks import bottleneck_for

@@ -8,7 +8,7 @@ import pytest
 
 from keepstep.protocol.verification import Verification
 from orchestrator.jobs.model.states import JobState
-from orchestrator.jobs.rules.insights.failure_advice import advise_after_failure
+from orchestrator.jobs.rules.insights.advice import advise_after_failure
 from tests.orchestrator.make import job, spec
 from workers.contract.messages import Failure, FailureClass
 from workers.contract.protection import ProtectionState, Rehearsal

@@ -6,7 +6,7 @@ from dataclasses import astuple, replace
 
 import pytest
 
-from keepstep.common.formatting.failure_cost import describe_lost_work
+from keepstep.common.formatting import describe_lost_work
 from orchestrator.jobs.model.pace import JobPace, ProgressTotals, SnapshotLag
 from orchestrator.jobs.model.states import JobState
 from orchestrator.jobs.rules.insights.work_at_risk import estimate_work_at_risk

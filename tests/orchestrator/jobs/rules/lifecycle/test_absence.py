@@ -6,8 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from orchestrator.jobs.model.absence import AbsenceKind, GroupAbsence
-from orchestrator.jobs.model.entities import Attempt, Job
+from orchestrator.jobs.model.entities import AbsenceKind, Attempt, GroupAbsence, Job
 from orchestrator.jobs.model.states import AttemptState as A
 from orchestrator.jobs.model.states import JobState as S
 from tests.orchestrator.decisions import CANCEL, REMOVE, look, running, summarize

@@ -12,7 +12,7 @@ from orchestrator.jobs.model.states import JobState
 from orchestrator.jobs.rules.lifecycle.avoided_nodes import find_unwanted_node
 from orchestrator.jobs.rules.lifecycle.decision import JobDecision
 from orchestrator.jobs.rules.lifecycle.reports import apply_report
-from orchestrator.scheduling.model.workloads import SchedulerConfig
+from orchestrator.scheduling.model import SchedulerConfig
 from orchestrator.scheduling.rules.requests import build_waiting_request
 from tests.orchestrator.make import NOW, attempt, job, report
 from tests.orchestrator.nodes.fleet import failure

@@ -9,16 +9,16 @@ import pytest
 
 from orchestrator.jobs.model.states import AttemptState as A
 from orchestrator.jobs.model.states import JobState as S
-from orchestrator.jobs.model.stops import Stop, StopCause
+from orchestrator.jobs.model.states import Stop, StopCause
 from orchestrator.jobs.rules.lifecycle.inactive_jobs import waiting_since
 from orchestrator.jobs.rules.lifecycle.preemptibility import BREAK_S, EXCUSED_S, has_overstayed
 from orchestrator.jobs.rules.lifecycle.stopping import END_MARGIN_S, NEVER_ANSWERED_S
-from orchestrator.scheduling.model.claims import SchedulingStatus
+from orchestrator.scheduling.model import SchedulingStatus
 from tests.orchestrator.decisions import CANCEL, END, END_TO_RESUME, GONE, HALFWAY, REMOVE, SUSPEND, look, running, summarize
 from tests.orchestrator.make import ABSENT, NOW, SILENT, attempt, job, seen, spec
-from workers.contract.assignment import EndOrder
+from workers.contract.group_spec import EndOrder
 from workers.contract.messages import Origin, Outcome, RankReport, RankState
-from workers.policy.checkpoints.final_checkpoint import SAVE_STALL_S
+from workers.policy.final_checkpoint import SAVE_STALL_S
 
 
 @pytest.mark.parametrize(

@@ -7,12 +7,11 @@ from typing import Any
 
 import pytest
 
-from keepstep.protocol.protection import ProtectionLevel, ProtectionReport
-from keepstep.protocol.report import MeasuredSaves
+from keepstep.protocol.report import MeasuredSaves, ProtectionLevel, ProtectionReport
 from orchestrator.jobs.model.actions import JobUpdate
 from orchestrator.jobs.rules.insights.job_warnings import select_job_warnings
 from orchestrator.jobs.rules.lifecycle.report_validation import EVENT_REASONS
-from orchestrator.notifications.rules.messages import build_job_notifications
+from orchestrator.notifications.rules import build_job_notifications
 from tests.orchestrator.decisions import look, running
 from tests.orchestrator.make import NOW, attempt, seen, spec
 from workers.contract.messages import RankReport, RankState, SafeSteps, SaveProgress

@@ -10,8 +10,7 @@ import pytest
 from keepstep.protocol.verification import Verification
 from orchestrator.jobs.model.actions import JobUpdate
 from orchestrator.jobs.model.entities import Attempt, Job
-from orchestrator.jobs.model.states import AttemptState, JobState
-from orchestrator.jobs.model.stops import Stop, StopCause
+from orchestrator.jobs.model.states import AttemptState, JobState, Stop, StopCause
 from orchestrator.jobs.rules.lifecycle.group_spec import build_group_spec
 from orchestrator.jobs.rules.lifecycle.transitions import decide_job
 from tests.orchestrator.make import NOW, ROOTS, absent, attempt, job, seen, spec

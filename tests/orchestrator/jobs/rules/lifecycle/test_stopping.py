@@ -5,8 +5,7 @@ from __future__ import annotations
 import pytest
 
 from orchestrator.jobs.model.entities import Job
-from orchestrator.jobs.model.states import JobState
-from orchestrator.jobs.model.stops import Stop, StopCause
+from orchestrator.jobs.model.states import JobState, Stop, StopCause
 from tests.orchestrator.decisions import ended, look, running
 from tests.orchestrator.make import ABSENT, attempt, job, seen, spec
 from workers.contract.messages import Outcome

@@ -8,17 +8,16 @@ from typing import Any
 import pytest
 
 from keepstep.protocol.report import Source
-from orchestrator.jobs.model.absence import AbsenceKind, GroupAbsence
 from orchestrator.jobs.model.actions import CreateGroup
-from orchestrator.jobs.model.entities import Attempt, GroupView, Job
+from orchestrator.jobs.model.entities import AbsenceKind, Attempt, GroupAbsence, GroupView, Job
 from orchestrator.jobs.model.states import AttemptState as A
 from orchestrator.jobs.model.states import JobState as S
-from orchestrator.jobs.model.stops import Stop, StopCause
+from orchestrator.jobs.model.states import Stop, StopCause
 from orchestrator.jobs.rules.lifecycle.inactive_jobs import place_job
 from orchestrator.jobs.rules.lifecycle.lost_attempts import count_budget_use
 from orchestrator.jobs.rules.lifecycle.stopping import record_takedown
 from orchestrator.jobs.rules.lifecycle.transitions import START_MARGIN_S, decide_job
-from orchestrator.scheduling.model.outcomes import JobPlacement
+from orchestrator.scheduling.model import JobPlacement
 from tests.orchestrator.decisions import CANCEL, END, END_TO_RESUME, GONE, HALFWAY, REMOVE, SUSPEND, ended, look, running, summarize
 from tests.orchestrator.make import ABSENT, NOW, ROOTS, SILENT, UNKNOWN, attempt, job, seen, spec
 from workers.contract.messages import (

@@ -1,1 +1,0 @@
-"""Runs `keepstep up` and `keepstep join` as services of systemd."""

@@ -1,1 +1,0 @@
-"""Prints tables, text and JSON to a terminal. Start at ``show``."""

@@ -1,1 +1,0 @@
-"""The methods of ``Client`` for nodes, accounts and targets."""

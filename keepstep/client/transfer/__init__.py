@@ -1,1 +1,0 @@
-"""Downloads a job's files."""

@@ -1,1 +1,0 @@
-"""Checks of users' input that client, server and nodes apply alike."""

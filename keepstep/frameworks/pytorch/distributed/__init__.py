@@ -1,1 +1,0 @@
-"""Creates and watches PyTorch's process groups. Start at ``process_groups``."""

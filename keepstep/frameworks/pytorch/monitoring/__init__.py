@@ -1,1 +1,0 @@
-"""Measures a PyTorch rank: its steps, waits and metrics."""

@@ -1,1 +1,0 @@
-"""Observers see each finished step, and change no state of the training."""

@@ -1,1 +1,0 @@
-"""What a rank tells its agent: steps, metrics and errors. Start at ``reporter``."""

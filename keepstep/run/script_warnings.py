@@ -1,0 +1,327 @@
+"""Warns about what a restart would get wrong in a script.
+
+- A loop has work after ``run.step``, or ignores the restored step.
+- An object with a ``state_dict``, or a random generator, changes but is not saved.
+- A best score improves, but is not saved.
+
+Verification finds the other state that a step reads. State that is read only later, such as a
+hand-written average of weights, is the user's.
+"""
+
+from __future__ import annotations
+
+import math
+import sys
+import weakref
+from collections import deque
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from itertools import islice
+from types import FunctionType, ModuleType, SimpleNamespace
+from typing import Any, NamedTuple
+
+from keepstep.common.script_loops import find_best_scores, find_step_loops
+from keepstep.common.user_code import find_calls, user_files
+from keepstep.protocol.reasons import EventReason
+from keepstep.run.agent_link import AgentLink
+from keepstep.run.training import Training
+from keepstep.state.arrays import is_array, is_number, isinstance_by_name, sample_values
+from keepstep.state.parts import get_part_state
+
+WORK_AFTER_STEP = (
+    "The work at {place} comes after run.step, so a restart can skip it once. "
+    "Move it before run.step"
+)
+RESTARTED_LOOP = (
+    "Training resumed after step {step}, but the loop at {place} always runs its full number "
+    "of iterations. The job may train longer than you asked. "
+    "Use `while run.steps < N:`, or start the range at `run.steps`"
+)
+EMPTY_PASS = (
+    "Training resumed after the last batch of an epoch, so the loader's first pass was empty. "
+    "Check that the loop at {place} ran once for each epoch. "
+    "If it did not, let run.steps end that loop"
+)
+
+
+def check_loops(training: Training, agent: AgentLink, generation: int) -> None:
+    """Read the loops around ``run.step``. Call it before the training counts its first step."""
+    epoch_ends = training.data.epoch_ends
+    try:
+        loops = find_step_loops(find_calls(), training.parts.values(), training.stage.caller.loops)
+    except RecursionError:  # a huge expression
+        loops = []
+    # An endless source (``Batches.forever``) in a single loop has no work between its epochs.
+    epoch_ends.includes_endless = len(loops) != 1
+    # The innermost loop comes first. If snapshots can wait past the end of an epoch, a restart
+    # cannot skip the work in the outer loops.
+    for loop in loops[:1] if epoch_ends.can_delay() else loops:
+        if loop.work:
+            text = WORK_AFTER_STEP.format(place=loop.work)
+            agent.warn(EventReason.WORK_SKIPPED, f"{loop.work} {generation}", text)
+    if not (training.steps and loops):  # the remaining warnings are about a resumed training
+        return
+    outer = loops[-1]
+    if outer.is_fixed:
+        text = RESTARTED_LOOP.format(place=outer.place, step=training.steps)
+        agent.warn(EventReason.LOOP_STARTS_OVER, outer.place, text)
+    elif len(loops) > 1 and outer.is_for and epoch_ends.began_with_empty_pass():
+        agent.warn(EventReason.STATE_CHANGED, outer.place, EMPTY_PASS.format(place=outer.place))
+
+
+UNSAVED_OBJECT = (
+    "{name} ({type}) changes during training but is not saved, so a restart sets it back. "
+    "Pass it to {receiver}"
+)
+UNSAVED_SCORE = (
+    "The best score {name} is not saved. After a restart, a worse model can replace the best one. "
+    "{remedy}"
+)
+RESTORE_SCORE = (
+    "Restore it with `{name} = run.restore(best={name}, ...).best`, "
+    "and pass it to each step: `run.step(best={name})`"
+)
+KEEP_SCORE_IN_CALLBACK = "Keep it in an attribute of a callback"
+
+# Limits that keep a check short, whatever datasets the script holds.
+MAX_LIST_ITEMS = 64
+MAX_DICT_ITEMS = 1024
+MAX_WALKED_OBJECTS = 200_000
+MAX_SAMPLED_ARRAYS = 8
+MAX_SAMPLED_NUMBERS = 64
+_GENERATORS = (
+    "random.Random",
+    "numpy.random.Generator",
+    "numpy.random.RandomState",
+    "torch.Generator",
+)
+
+
+class _Sample(NamedTuple):
+    """A few values of an object, to compare with later ones. It keeps no tensor alive."""
+
+    source: Callable[[], Any]  # returns the object, or None once it is gone
+    values: list[object]
+
+
+class _Score(NamedTuple):
+    """Where the script keeps a best score: in a variable, or in a member of that variable."""
+
+    variable: str
+    member: str | None
+    first_value: object
+
+
+class UnsavedStateWatch:
+    """Watches the script's variables during one training.
+
+    ``warn`` takes a key and a text.
+    """
+
+    def __init__(self, training: Training, warn: Callable[[str, str], None]) -> None:
+        self._warn = warn
+        self._training = training
+        self._steps = 0
+        self._first_check = 2 if training.steps else 1  # do not slow down a recovery
+        self._next_check: float = self._first_check
+        self._samples: dict[str, _Sample] = {}
+        self._scores: dict[str, _Score] = {}  # those that have not improved yet, by name
+
+    def step_finished(self, metrics: Mapping[str, Any]) -> None:
+        """Count a finished step, and warn about state that has changed outside the parts.
+
+        Objects are compared at steps 1, 2, 4, 8 and so on. This never raises.
+        """
+        self._steps += 1
+        saved = [*self._training.parts.values(), *(self._training.owners or ())]
+        try:
+            if self._steps == self._first_check:
+                self._scores = _find_scores()
+            if self._scores:
+                self._check_scores(saved)
+            if self._steps == self._next_check:
+                self._next_check *= 2
+                self._check_objects(saved)
+        except Exception as error:  # the script's objects can be anything
+            print(f"keepstep: Stopped looking for unsaved state: {error!r}", file=sys.stderr)
+            self._next_check = math.inf
+            self._scores = {}
+
+    def _check_objects(self, saved: list[Any]) -> None:
+        """Warn about each unsaved object that differs from its sample of the last check."""
+        earlier_samples = self._samples
+        self._samples = {}
+        stateful = {name: value for name, value in _list_values() if _is_stateful(value)}
+        # Spare most scripts the walk through their parts.
+        if set(map(id, stateful.values())) <= set(map(id, saved)):
+            return
+        known_ids = {id(value) for value in _walk(saved)}
+        # Beside saved data, another loader is for validation, and needs no position.
+        has_saved_data = self._training.owners is not None or any(map(_is_loader, saved))
+        receiver = "run.restore" if self._training.owners is None else "the KeepStep callback"
+        for name, value in stateful.items():
+            if id(value) in known_ids or (has_saved_data and _is_loader(value)):
+                continue
+            now = self._samples[name] = _take_sample(value, known_ids)
+            known_ids.add(id(value))  # another name for it needs no second warning
+            before = earlier_samples.get(name)
+            if before and before.source() is value and before.values != now.values:
+                kind = type(value).__name__
+                self._warn(name, UNSAVED_OBJECT.format(name=name, type=kind, receiver=receiver))
+
+    def _check_scores(self, saved: list[Any]) -> None:
+        """Warn about each score that has improved for the first time, unless a part holds it."""
+        variables = _read_variables()
+        for name, score in list(self._scores.items()):
+            value = variables.get(score.variable)
+            if score.member:
+                value = _read_members(value).get(score.member)
+            if value is score.first_value:  # comparing tensors would wait for the GPU
+                continue
+            del self._scores[name]
+            number = _to_number(value)
+            if number is not None and not _holds_number(saved, number):
+                remedy = RESTORE_SCORE if self._training.owners is None else KEEP_SCORE_IN_CALLBACK
+                self._warn(name, UNSAVED_SCORE.format(name=name, remedy=remedy.format(name=name)))
+
+
+# -- the script's variables
+
+
+def _read_variables() -> dict[str, Any]:
+    """Return the variables of the user's running code. An inner function's hide the outer ones."""
+    variables: dict[str, Any] = {}
+    for user_frame in reversed(find_calls()):
+        variables |= user_frame.variables
+    return {name: value for name, value in variables.items() if not name.startswith("__")}
+
+
+def _list_values() -> Iterator[tuple[str, Any]]:
+    """Yield the script's variables, and then the members of its own objects, with their names."""
+    variables = _read_variables()
+    yield from variables.items()
+    for variable, holder in variables.items():
+        if _is_scripts_own(holder):
+            for key, member in _read_members(holder).items():
+                yield _name_member(variable, holder, key), member
+
+
+def _find_scores() -> dict[str, _Score]:
+    """Return the best scores of the running code, and of the classes of its variables."""
+    variables = _read_variables()
+    files = {user_frame.file for user_frame in find_calls()}
+    for value in variables.values():
+        files.update(user_files(type(value)))
+    names = {name for file in files for name in find_best_scores(file)}
+    scores = {}
+    for variable, value in variables.items():
+        if variable in names:
+            scores[variable] = _Score(variable, None, value)
+        members = _read_members(value) if _is_scripts_own(value) else {}
+        for key in names & members.keys():
+            name = _name_member(variable, value, key)
+            scores[name] = _Score(variable, key, members[key])
+    return scores
+
+
+def _name_member(variable: str, holder: Any, key: Any) -> str:
+    is_container = issubclass(type(holder), dict | list | tuple | deque)
+    return f"{variable}[{key!r}]" if is_container else f"{variable}.{key}"
+
+
+def _is_scripts_own(value: Any) -> bool:
+    """Whether the value is a plain container, or an object of one of the user's classes."""
+    kind = type(value)
+    return (
+        issubclass(kind, dict | list | tuple | deque | SimpleNamespace)
+        or isinstance_by_name(value, "argparse.Namespace")
+        or bool(user_files(kind))
+    )
+
+
+def _is_stateful(value: Any) -> bool:
+    if value is getattr(sys.modules.get("torch"), "default_generator", None):
+        return False  # each snapshot has it
+    return hasattr(type(value), "load_state_dict") or isinstance_by_name(value, *_GENERATORS)
+
+
+def _is_loader(value: Any) -> bool:
+    is_module = isinstance_by_name(value, "torch.nn.Module")
+    return _is_stateful(value) and hasattr(type(value), "__iter__") and not is_module
+
+
+def _holds_number(saved: list[Any], number: float) -> bool:
+    """Whether the script keeps the number in one of the saved objects, perhaps as a float32."""
+    # A library's object does not count: ReduceLROnPlateau has the best score by itself.
+    others = map(_to_number, _walk(saved, enters=_is_scripts_own))
+    return any(other is not None and math.isclose(other, number, rel_tol=1e-6) for other in others)
+
+
+def _to_number(value: Any) -> float | None:
+    """Return the value of a number or of an array with one element. None for all else, and NaN."""
+    if is_array(value) and math.prod(value.shape) == 1:
+        samples = sample_values(value)
+        value = None if samples is None else samples[0]
+    return float(value) if is_number(value) and not math.isnan(value) else None
+
+
+# -- looking into objects. We never call ``state_dict``, because that may be a collective.
+
+
+def _read_members(value: Any) -> dict[Any, Any]:
+    """Return a container's items, or an object's attributes without its properties."""
+    kind = type(value)
+    if issubclass(kind, dict):
+        return dict(islice(dict.items(value), MAX_DICT_ITEMS))
+    if issubclass(kind, list | tuple | deque):
+        first_index = max(0, len(value) - MAX_LIST_ITEMS)  # a history has its news at the end
+        return {index: value[index] for index in range(first_index, len(value))}
+    is_code = issubclass(kind, type | ModuleType | FunctionType)
+    if is_code or not kind.__dictoffset__ or isinstance_by_name(value, "keepstep.run.api.Run"):
+        return {}
+    return dict(object.__getattribute__(value, "__dict__"))
+
+
+def _walk(
+    roots: Iterable[Any],
+    skipped_ids: Collection[int] = (),
+    enters: Callable[[Any], bool] = lambda value: True,
+) -> Iterator[Any]:
+    """Yield the roots and all that they hold, nearest first. Yield each object only once."""
+    queue = deque(roots)
+    seen_ids = set(skipped_ids)
+    while queue and len(seen_ids) < len(skipped_ids) + MAX_WALKED_OBJECTS:
+        value = queue.popleft()
+        # Python may use one object for equal numbers, so their ids mean nothing.
+        if id(value) in seen_ids and not is_number(value):
+            continue
+        seen_ids.add(id(value))
+        yield value
+        members = _read_members(value) if enters(value) else {}
+        # An optimizer does not save its weights, and a scheduler does not save its optimizer.
+        if "lr" in members:
+            members.pop("params", None)
+        if isinstance_by_name(value, "torch.optim.lr_scheduler.LRScheduler"):
+            members.pop("optimizer", None)
+        queue.extend(members.values())
+
+
+def _take_sample(value: Any, saved_ids: Collection[int]) -> _Sample:
+    """Sample what an object holds, apart from the objects with ``saved_ids``."""
+    if isinstance_by_name(value, *_GENERATORS):
+        state = get_part_state(value)
+        # Some generators allow no weak reference, and all are small.
+        return _Sample(lambda: value, state.tolist() if is_array(state) else [repr(state)])
+    if isinstance_by_name(value, "torch.nn.Module"):
+        # Only its weights count. A wrapper such as DDP has counters, and eval() sets flags.
+        weights = [weight for weight in value.parameters() if id(weight) not in saved_ids]
+        weights.sort(key=lambda weight: not weight.requires_grad)
+        return _Sample(weakref.ref(value), _sample_leaves(weights))
+    return _Sample(weakref.ref(value), _sample_leaves(_walk([value], saved_ids)))
+
+
+def _sample_leaves(values: Iterable[Any]) -> list[object]:
+    """Return the first numbers among ``values``, and samples of the first arrays, to compare."""
+    leaves = list(values)
+    numbers = islice(filter(is_number, leaves), MAX_SAMPLED_NUMBERS)
+    samples = map(sample_values, islice(filter(is_array, leaves), MAX_SAMPLED_ARRAYS))
+    return [*map(repr, numbers), *(each.tobytes() for each in samples if each is not None)]

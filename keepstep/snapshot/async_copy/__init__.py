@@ -1,1 +1,0 @@
-"""Copies a snapshot while the next step runs. Start at ``copy_thread``."""

@@ -1,1 +1,0 @@
-"""The byte formats of snapshot slots and checkpoint files. Start at ``slots``."""

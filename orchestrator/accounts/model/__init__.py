@@ -1,1 +1,0 @@
-"""PURE: users, roles and projects."""

@@ -1,1 +1,0 @@
-"""PURE: how much a user may occupy, and whose jobs stay apart."""

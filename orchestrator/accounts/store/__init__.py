@@ -1,1 +1,0 @@
-"""Users, projects and the audit log in SQL."""

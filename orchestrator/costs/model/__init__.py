@@ -1,1 +1,0 @@
-"""PURE: periods in which jobs held nodes, and cost limits."""

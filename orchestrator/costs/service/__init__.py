@@ -1,1 +1,0 @@
-"""Answers what jobs cost, and checks their limits in each reconciler pass."""

@@ -1,1 +1,0 @@
-"""The ledger, cost limits and idle GPUs in SQL."""

@@ -1,1 +1,0 @@
-"""PURE: completes and checks a new job: its defaults, its framework and its script."""

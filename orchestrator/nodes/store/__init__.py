@@ -1,1 +1,0 @@
-"""Nodes and the history of their GPUs in SQL."""

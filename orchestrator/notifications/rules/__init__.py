@@ -1,1 +1,0 @@
-"""PURE: which changes cause a notification, and who receives it."""

@@ -1,1 +1,0 @@
-"""Manages the targets of notifications, and delivers saved notifications to them."""

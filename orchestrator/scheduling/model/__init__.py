@@ -1,1 +1,0 @@
-"""PURE: what the scheduler knows about jobs, saves with them, and answers."""

@@ -1,1 +1,0 @@
-"""PURE: the sentences of the status. Notifications use the same ones."""

@@ -1,1 +1,0 @@
-"""PURE: when to save, verify and remove checkpoints. Start with ``checkpointing``."""

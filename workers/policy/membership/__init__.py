@@ -1,1 +1,0 @@
-"""PURE: which nodes of a group train, which are lost, and which share parity."""

@@ -1,1 +1,0 @@
-"""PURE: which state the nodes' memory holds and can restore. Start with ``restore_plan``."""
