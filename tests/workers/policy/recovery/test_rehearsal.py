@@ -165,7 +165,7 @@ def test_a_further_checkpoint_earns_another_try(newer_number: int, errors: int) 
 def test_a_job_that_is_slow_to_save_hears_of_that_and_is_killed_later() -> None:
     waiting = tuple(silent(n, started_at=NOW - OWN.spec.timeouts.start_s) for n in range(2))
     decision = decide(OWN, waiting)
-    assert (verdict_of(decision), ends(decision.group)) == (Verification.UNVERIFIED, None)
+    assert (verdict_of(decision), outcome_of(decision.group)) == (Verification.UNVERIFIED, None)
     assert KILL in decide(decision.group, waiting, has_newer=True).actions
 
 
