@@ -25,7 +25,7 @@ from keepstep.dataloading.position import (
 from keepstep.protocol.rank_config import read_environment
 from keepstep.state.arrays import isinstance_by_name
 from keepstep.state.tree import StateError, is_torch_tensor
-from keepstep.system.accelerators.torch_build import accelerator_type
+from keepstep.system.accelerators.vendors import accelerator_type
 
 if TYPE_CHECKING:
     from keepstep.frameworks.pytorch.loaders.batches_loader import BatchesLoader

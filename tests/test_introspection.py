@@ -16,7 +16,7 @@ READS = re.compile(
     re.MULTILINE,
 )
 READ_A_JOB = {
-    "keepstep/common/exit_status.py",
+    "keepstep/common/training_exit.py",
     "keepstep/launcher/preload/cold_start.py",
     "keepstep/launcher/command/import_scan.py",
     "keepstep/dataloading/seek_checks.py",

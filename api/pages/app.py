@@ -12,7 +12,7 @@ from functools import partial
 from fastapi import APIRouter, Depends, FastAPI, Request, Response
 
 from api.http import errors, headers
-from api.pages import formats, forms, rendering
+from api.pages import formats, rendering
 from api.pages.rendering import render_page
 from api.pages.routes import job, job_list, login, nodes, submit, teams
 from api.security import auth
@@ -37,7 +37,7 @@ def install_pages(app: FastAPI) -> None:
         app.include_router(router, include_in_schema=False)
     for router in ROUTERS:
         app.include_router(
-            router, include_in_schema=False, dependencies=[Depends(forms.read_checked_form)]
+            router, include_in_schema=False, dependencies=[Depends(rendering.read_checked_form)]
         )
 
 

@@ -1,4 +1,4 @@
-"""Renders templates, and serves their stylesheet, scripts and icon.
+"""Renders templates, serves their static files, and reads the forms that they post.
 
 Every value is escaped, and an undefined name is an error. The URL of a static file changes with its
 content, so browsers can cache it for good.
@@ -8,15 +8,19 @@ from __future__ import annotations
 
 import gzip
 import hashlib
+import hmac
+from collections.abc import Mapping
 from functools import cache
 from importlib.resources import files
 from pathlib import PurePath
-from typing import Any
+from typing import IO, Annotated, Any
 
-from fastapi import APIRouter, Request, Response
+from fastapi import APIRouter, Depends, Request, Response
 from fastapi.responses import HTMLResponse, RedirectResponse
 from jinja2 import Environment, PackageLoader, StrictUndefined
+from pydantic import ValidationError
 
+from api.http import body
 from api.http.errors import HttpError
 from api.http.headers import PATH_PREFIX
 from api.pages import formats
@@ -24,8 +28,65 @@ from api.security import auth, credentials
 from keepstep.common.formatting import format_amount, format_duration, format_speed
 from orchestrator.accounts.model import Permission
 from orchestrator.jobs.model.states import FINAL
+from orchestrator.jobs.spec.errors import InvalidSpecError, list_field_errors
 
 router = APIRouter()
+
+UPLOADED_FILE_KEY = "keepstep.file"  # key in the scope of a request
+
+
+async def read_form_fields(request: Request, max_files: int) -> dict[str, str]:
+    """Return the text fields of a form, and keep its file for ``get_uploaded_file``.
+
+    Raises like ``body.read_form``.
+    """
+    parts = await body.read_form(request, max_files)
+    files = [part.file for part in parts.values() if not isinstance(part, str) and part.filename]
+    request.scope[UPLOADED_FILE_KEY] = files[0] if files else None
+    return {name: part for name, part in parts.items() if isinstance(part, str)}
+
+
+def get_uploaded_file(request: Request) -> IO[bytes] | None:
+    """Return the file that came with a checked form.
+
+    It has no name on disk, so it disappears with the request.
+    """
+    return request.scope.get(UPLOADED_FILE_KEY)
+
+
+def validate_form(model: type[body.Model], fields: Mapping[str, str]) -> body.Model:
+    """Convert the text of a form to ``model``.
+
+    Empty fields get their defaults. Raises InvalidSpecError.
+    """
+    try:
+        return model.model_validate(
+            {name: text for name, text in fields.items() if text}, strict=False
+        )
+    except ValidationError as error:
+        raise InvalidSpecError(*list_field_errors(error, model)) from error
+
+
+async def read_checked_form(request: Request) -> dict[str, str]:
+    """Return the fields of the form without ``csrf``.
+
+    Raises HttpError 403 if that value belongs to another session.
+    """
+    if request.method == "GET":
+        return {}
+    fields = await read_form_fields(request, max_files=1)
+    sent_csrf = fields.pop("csrf", "").encode(errors="replace")
+    if not hmac.compare_digest(sent_csrf, credentials.get_csrf_value(request.scope).encode()):
+        raise HttpError(
+            403,
+            "form_expired",
+            "this form is out of date, so nothing was changed. Reload its page and try again",
+        )
+    return fields
+
+
+CheckedForm = Annotated[dict[str, str], Depends(read_checked_form)]
+
 
 TYPES = {".css": "text/css", ".js": "text/javascript", ".svg": "image/svg+xml"}
 FILES = {

@@ -37,7 +37,7 @@ from fastapi.concurrency import run_in_threadpool
 
 from api.http import threads
 from api.http.formats import format_log_time, format_utc
-from api.http.streaming import ALIVE_S, KEEPALIVE_COMMENT, format_sse_event
+from api.http.threads import ALIVE_S, KEEPALIVE_COMMENT, format_sse_event
 from api.rest.serializers import describe_protection
 from keepstep.common.formatting import NO_TIME, label_line, label_note
 from keepstep.common.validation import escape_character, is_hidden

@@ -27,8 +27,12 @@ from orchestrator.costs.rules.totals import FAILURES, OVERHEAD, LedgerTotals, Wa
 from orchestrator.costs.service import JobLedger, UsageSubtotal
 from orchestrator.jobs.model.entities import Attempt, Job, JobEvent, TrackedCheckpoint
 from orchestrator.jobs.model.states import JobState
-from orchestrator.jobs.rules.insights import job_warnings
-from orchestrator.jobs.rules.insights.advice import advise_after_failure, advise_on_recovery
+from orchestrator.jobs.rules.insights.advice import (
+    advise_after_failure,
+    advise_on_recovery,
+    select_incident_warnings,
+    select_job_warnings,
+)
 from orchestrator.jobs.rules.insights.bottleneck import BottleneckVerdict, mean_step
 from orchestrator.jobs.rules.insights.work_at_risk import (
     describe_cost,
@@ -44,8 +48,7 @@ from orchestrator.scheduling.model import JobPlacement, WaitExplanation
 from orchestrator.scheduling.rules.end_time import estimated_end, steps_per_second
 from orchestrator.use_cases import UseCases
 from workers.contract.health import Condition, Usage
-from workers.contract.messages import Incident, NodePlace, Origin, RankReport
-from workers.contract.timesheet import Bucket
+from workers.contract.messages import Bucket, Incident, NodePlace, Origin, RankReport
 from workers.policy.diagnosis.incidents import describe_doubt
 from workers.policy.diagnosis.verdict import has_failed
 from workers.policy.model.causes import publish_cause
@@ -121,9 +124,7 @@ def serialize_job(
         counted_step=job.pace.counted_step,
         steps_per_second=steps_per_second(job),
         last_steps_per_second=job.pace.steps_per_second,
-        warnings=[
-            serialize_event(warning) for warning in job_warnings.select_job_warnings(job, warnings)
-        ],
+        warnings=[serialize_event(warning) for warning in select_job_warnings(job, warnings)],
         checkpoint_progress=_serialize_progress(job),
         rank_loss=rank_loss and copy_fields(schemas.Loss, rank_loss),
         node_loss=node_loss and copy_fields(schemas.Loss, node_loss),
@@ -241,7 +242,7 @@ def serialize_incident(
 
     ``warnings``: all those of the job.
     """
-    incident_warnings = job_warnings.select_incident_warnings(incident, warnings)
+    incident_warnings = select_incident_warnings(incident, warnings)
     # If the incident has warnings, its message ends with "the resume may be wrong: see ...".
     doubt = describe_doubt(warning.reason for warning in incident_warnings)
     return copy_fields(

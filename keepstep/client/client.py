@@ -20,8 +20,8 @@ from urllib.parse import quote
 
 from keepstep.client.errors import ApiError, BadInput, ServerDown, StillRunning
 from keepstep.client.execs import ExecHandle
-from keepstep.client.ranking import RankedJob, read_score, sort_by_score
 from keepstep.client.resources import PAGE, AccountClient, NodeClient, TargetClient
+from keepstep.client.submission.sweeps import RankedJob, read_score, sort_by_score
 from keepstep.client.transport import StreamEvent
 
 if TYPE_CHECKING:

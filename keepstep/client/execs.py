@@ -1,27 +1,34 @@
 """The client's side of a command that runs beside a rank.
 
 It polls over plain HTTP, so the client needs no WebSocket library, and proxies need no setting.
+
+For `keepstep port-forward`, all connections share one such command, as a tunnel.
 """
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import itertools
 import queue
+import socket
 import threading
 import time
-from base64 import b64encode
+from base64 import b64decode, b64encode
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from typing import TYPE_CHECKING, Any
 
 from typing_extensions import Self
 
 from keepstep.client.errors import ClientError, ServerDown
+from keepstep.common.tunnel import Tunnel
 from keepstep.common.validation import EXEC_LEASE_S
 
 if TYPE_CHECKING:
     from keepstep.client.transport import HttpTransport
     from keepstep.schemas import ExecOutput
+
 
 CHUNK_BYTES = 32 * 1024
 RETRY_S = 0.5
@@ -124,3 +131,56 @@ def _retry_during_outage(call: Callable[..., Any], *arguments: Any, **options: A
                     nothing_listens=False,
                 ) from error
         time.sleep(RETRY_S)
+
+
+# Between polls of a quiet tunnel. The pause doubles, and data from our side ends it at once.
+SHORTEST_PAUSE_S = 0.002
+LONGEST_PAUSE_S = 1.0
+
+
+async def forward_connections(
+    listener: socket.socket,
+    handle: ExecHandle,
+    reopen: Callable[[], ExecHandle],
+    report: Callable[[str], None],
+) -> None:
+    """Forward each connection of ``listener`` through an exec with a ``port``, until cancelled.
+
+    When that exec ends, as when the job moves, its connections are cut. The next connection then
+    calls ``reopen`` for a new one. ``report`` gets each problem as text.
+    """
+    listener.setblocking(False)
+    tunnel = Tunnel(report=report)
+    exchange = asyncio.create_task(_exchange_frames(tunnel, handle, report))
+    while True:
+        accepted, _ = await asyncio.get_running_loop().sock_accept(listener)
+        if exchange.done():
+            try:
+                handle = await asyncio.to_thread(reopen)
+            except ClientError as error:
+                report(str(error))
+                accepted.close()
+                continue
+            tunnel = Tunnel(report=report)
+            exchange = asyncio.create_task(_exchange_frames(tunnel, handle, report))
+        tunnel.forward(accepted)
+
+
+async def _exchange_frames(
+    tunnel: Tunnel, handle: ExecHandle, report: Callable[[str], None]
+) -> None:
+    """Send and receive in turns, so that the server has one request at a time."""
+    pause_s = SHORTEST_PAUSE_S
+    next_piece = handle.poll_output().__next__
+    with handle, closing(tunnel):
+        try:
+            while True:
+                sent = await tunnel.take(4 * CHUNK_BYTES, pause_s)
+                await asyncio.to_thread(handle.write, sent)
+                received = b64decode((await asyncio.to_thread(next_piece))["stdout"])
+                tunnel.feed(received)
+                pause_s = (
+                    SHORTEST_PAUSE_S if sent or received else min(2 * pause_s, LONGEST_PAUSE_S)
+                )
+        except ClientError as error:
+            report(f"lost contact with the job, so the next connection starts over ({error})")

@@ -2,6 +2,8 @@
 
 A signal leaves no time to record anything. So the status page says "killed" from the start of the
 training, until the process puts its real exit code there.
+
+Exit handlers cannot see the exit code, so this module also remembers an error for them.
 """
 
 from __future__ import annotations
@@ -12,16 +14,55 @@ import contextlib
 import multiprocessing
 import os
 import sys
+import threading
 from collections.abc import Callable
 from importlib import import_module
+from typing import Any
 
-from keepstep.common import exit_status
 from keepstep.common.protection_reports import open_status_page
 from keepstep.patches.launching import EXIT_CODE
 from keepstep.protocol.node_files import NodeFiles
 from keepstep.protocol.rank_config import read_environment
 from keepstep.protocol.status_page import KILLED, StatusPage, TrainingProcess
 from keepstep.system.process_tree import read_process_state
+
+exit_code = 0
+failure_callbacks: list[Callable[[], None]] = []
+
+
+def mark_failed(code: int) -> None:
+    """Record the script's nonzero exit code, and call each of ``failure_callbacks``."""
+    global exit_code
+    exit_code = code
+    for callback in failure_callbacks:
+        callback()
+
+
+class _RecordedExit(SystemExit):
+    """Records the exit code of a script that our launcher does not run itself, such as one behind a
+    shell.
+    """
+
+    def __getattribute__(self, name: str) -> Any:
+        """Record a failure if this exit really ends the script, with a code other than 0."""
+        value = super().__getattribute__(name)
+        # The interpreter reads ``code`` when the script has not caught the exit. Only that read has
+        # no calling Python frame.
+        if name == "code" and value and sys._getframe().f_back is None:
+            mark_failed(value if isinstance(value, int) else 1)
+        return value
+
+
+def exit_and_record(original_exit: Callable[[Any], None], code: Any = None) -> None:
+    """Wrap ``sys.exit``, so that exit handlers learn of a failing exit code.
+
+    They cannot read that code. ``_RecordedExit`` records it, unless the script catches
+    the exception. Only an exit in the main thread ends the process.
+    """
+    if code and threading.current_thread() is threading.main_thread():
+        raise _RecordedExit(code)
+    original_exit(code)
+
 
 _WORKER_PROGRAMS = ("default_worker.py", "ipykernel_launcher.py")  # of Ray and Jupyter
 
@@ -81,9 +122,9 @@ def _hook_exits(page: StatusPage) -> None:
             original(status)
 
     atexit.register(_record_exit, page)
-    EXIT_CODE.wrap(sys, exit=exit_status.exit_and_record)
+    EXIT_CODE.wrap(sys, exit=exit_and_record)
     if not sys.flags.no_site:
-        EXIT_CODE.wrap(builtins, exit=exit_status.exit_and_record, quit=exit_status.exit_and_record)
+        EXIT_CODE.wrap(builtins, exit=exit_and_record, quit=exit_and_record)
     EXIT_CODE.wrap(os, _exit=record_and_exit)
 
 
@@ -92,7 +133,7 @@ def _record_exit(page: StatusPage, code: int | None = None) -> None:
         return
     error = getattr(sys, "last_value", None)  # the uncaught exception
     if code is None:
-        code = exit_status.exit_code if error is None else 1
+        code = exit_code if error is None else 1
     page.training = page.training._replace(exit_code=code)
     if code and error is not None:
         _report_error(error)

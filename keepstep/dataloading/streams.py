@@ -23,8 +23,11 @@ import torch
 from torch.utils.data import IterableDataset, get_worker_info
 
 from keepstep.common.stopwatch import PROGRESS
-from keepstep.dataloading.random_draws import warn_from_spawned_worker
-from keepstep.dataloading.seek_checks import digest_reachable_state, update_checksum
+from keepstep.dataloading.seek_checks import (
+    digest_reachable_state,
+    update_checksum,
+    warn_from_spawned_worker,
+)
 from keepstep.patches.pytorch import STREAM_POSITION, STREAM_SHUFFLE
 from keepstep.state.arrays import isinstance_by_name
 from keepstep.state.parts import get_random_state, set_random_state

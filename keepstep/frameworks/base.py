@@ -28,7 +28,7 @@ from keepstep.state.parts import (
     restore_part,
     set_random_state,
 )
-from keepstep.state.rank_local import RankLocalState
+from keepstep.state.saved_stages import RankLocalState
 from keepstep.state.tree import StateError
 
 if TYPE_CHECKING:

@@ -19,8 +19,7 @@ from typing import NamedTuple
 
 from keepstep.frameworks.registry import BASES, base_framework
 from keepstep.system.accelerators.error_texts import NODE_LACKS_GPUS, GpuFault
-from keepstep.system.accelerators.faults import find_fault
-from keepstep.system.accelerators.vendors import VENDORS, VISIBILITY, GpuVendor
+from keepstep.system.accelerators.vendors import VENDORS, VISIBILITY, GpuVendor, find_fault
 
 GIVEN = "KEEPSTEP_GPUS"
 DRIVER_S = 60.0  # without persistence mode, a healthy driver needs seconds for each GPU

@@ -22,7 +22,6 @@ from types import SimpleNamespace
 from typing import Any, Protocol
 
 from keepstep.common.agreement import RankAgreement
-from keepstep.common.exit_status import failure_callbacks
 from keepstep.common.protection_reports import (
     FOLLOWS_STEP_DOWN,
     STEP_COUNTER_MODULE,
@@ -30,6 +29,7 @@ from keepstep.common.protection_reports import (
     withdraw_protection,
 )
 from keepstep.common.tracker_flush import FLUSHERS, flush_trackers
+from keepstep.common.training_exit import failure_callbacks
 from keepstep.common.user_code import adopt_calling_package
 from keepstep.frameworks.base import FrameworkAdapter
 from keepstep.frameworks.registry import find_untested_libraries

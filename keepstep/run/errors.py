@@ -22,7 +22,7 @@ from keepstep.patches.patch import PatchMismatch
 from keepstep.protocol.node_files import NodeFiles, read_rank_json, write_atomically
 from keepstep.protocol.report import ErrorReport
 from keepstep.protocol.status_page import StatusPage
-from keepstep.system.accelerators.faults import find_fault
+from keepstep.system.accelerators.vendors import find_fault
 
 # Native code has no frames. So the errors of GPUs, peers, disks and memory seem to arise in
 # whatever line has called it.

@@ -25,7 +25,7 @@ from keepstep.protocol.verification import (
 from keepstep.run.training import Training
 from keepstep.snapshot.writing.frozen_arrays import fingerprint_tensors
 from keepstep.snapshot.writing.host_copy import host_bytes
-from keepstep.state.rank_local import RankLocalState
+from keepstep.state.saved_stages import RankLocalState
 from keepstep.state.tree import CAPTURE_ERRORS, describe_leaf, flatten_tree, is_torch_tensor
 
 OTHER_VALUES = "the values beside the arrays, such as the learning rate"

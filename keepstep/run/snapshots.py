@@ -49,7 +49,7 @@ from keepstep.snapshot.writing.mutation_guard import OptimizerTensors
 from keepstep.snapshot.writing.slot_file import SnapshotDraft
 from keepstep.snapshot.writing.slot_rule import is_behind
 from keepstep.snapshot.writing.writer import SnapshotWriter
-from keepstep.state.rank_local import RankLocalState
+from keepstep.state.saved_stages import RankLocalState
 from keepstep.state.tree import CAPTURE_ERRORS, StateError
 
 INTERVAL = "snapshot_interval"  # name of the attached state

@@ -28,8 +28,7 @@ from keepstep.snapshot.writing.host_copy import host_bytes
 from keepstep.state.in_place import OriginalArrays, iter_leaves
 from keepstep.state.model_files import SOURCES, FolderRelocation, current_folders
 from keepstep.state.parts import is_new_state, refill_container
-from keepstep.state.rank_local import RankLocalState
-from keepstep.state.saved_stages import SOURCE_FOLDERS, SavedStage
+from keepstep.state.saved_stages import SOURCE_FOLDERS, RankLocalState, SavedStage
 from keepstep.state.tree import SCALARS
 
 if TYPE_CHECKING:

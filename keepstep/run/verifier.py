@@ -51,7 +51,7 @@ from keepstep.snapshot.sketch import (
     unpack_sample,
 )
 from keepstep.state.arrays import is_number, isinstance_by_name
-from keepstep.state.rank_local import RankLocalState
+from keepstep.state.saved_stages import RankLocalState
 
 if TYPE_CHECKING:
     from keepstep.run.training import Training

@@ -35,7 +35,7 @@ from keepstep.snapshot.layout import (
     checksums_size,
     plan_layout,
 )
-from keepstep.state.rank_local import RankLocalState
+from keepstep.state.saved_stages import RankLocalState
 from keepstep.state.tree import LeafSpec, StateError, unflatten_tree
 from keepstep.system.xxh3 import Xxh3
 

@@ -16,9 +16,8 @@ from collections.abc import Callable, Sequence
 from functools import cache
 from typing import Any, NamedTuple
 
-from keepstep.state.rank_local import ON_RESIZE
 from keepstep.state.saved_arrays import ArraySource, SavedArray
-from keepstep.state.saved_stages import list_local_states
+from keepstep.state.saved_stages import ON_RESIZE, list_local_states
 from keepstep.state.shards import SHARDED, DistributedPieces, ShardLocations, is_sharded_node
 from keepstep.state.tree import SCALARS, StateUnavailable
 from keepstep.system.xxh3 import Xxh3

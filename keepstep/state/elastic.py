@@ -14,8 +14,8 @@ from collections import deque
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
-from keepstep.state.rank_local import ON_RESIZE, RankLocalState
 from keepstep.state.saved_arrays import SavedArray, load_tree
+from keepstep.state.saved_stages import ON_RESIZE, RankLocalState
 from keepstep.state.shards import SCATTERED, is_sharded_node, join_shards
 from keepstep.state.tree import StateError, is_torch_tensor
 

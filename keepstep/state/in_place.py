@@ -20,10 +20,10 @@ from typing import Any
 
 from keepstep.state.arrays import inner_tensors, isinstance_by_name
 from keepstep.state.parts import is_named_tuple
-from keepstep.state.rank_local import RankLocalState
 from keepstep.state.saved_arrays import ReadBatch, SavedArray, replace_arrays
+from keepstep.state.saved_stages import RankLocalState
 from keepstep.state.tree import MAX_DEPTH, SCALARS, is_torch_tensor
-from keepstep.system.accelerators.torch_build import accelerator_type
+from keepstep.system.accelerators.vendors import accelerator_type
 
 TreePath = tuple[Any, ...]
 MAX_VALUES_PER_ATTRIBUTE = 10_000  # an attribute may hold a dataset

@@ -17,7 +17,7 @@ import numpy as np
 from keepstep.state.arrays import isinstance_by_name
 from keepstep.state.elastic import copy_tree
 from keepstep.state.tree import SCALARS, StateError, describe_leaf, is_array, is_torch_tensor
-from keepstep.system.accelerators.torch_build import accelerator_type
+from keepstep.system.accelerators.vendors import accelerator_type
 
 Node = dict[str, Any]
 Relocate = Callable[[str], str]  # gives the new place of a file

@@ -40,10 +40,11 @@ from orchestrator.accounts.model import (
     UserRole,
 )
 from orchestrator.accounts.rules import UserLimits
-from orchestrator.database import cursors
 from orchestrator.database.engine import read_transaction, write_transaction
 from orchestrator.database.rows import (
     decode_columns,
+    decode_cursor,
+    encode_cursor,
     encode_row,
     escape_for_text_column,
     name_columns,
@@ -104,7 +105,7 @@ class SqlAudit:
         if since is not None:
             query = query.where(AUDIT.c.at >= since)
         if after is not None:
-            (last_id,) = cursors.decode_cursor("audit", after, (int,))
+            (last_id,) = decode_cursor("audit", after, (int,))
             query = query.where(AUDIT.c.id < last_id)
         # One more row shows whether another page follows.
         query = query.order_by(AUDIT.c.id.desc()).limit(limit + 1)
@@ -112,7 +113,7 @@ class SqlAudit:
             entries = [AuditRecord(**row) for row in connection.execute(query).mappings()]
         next_cursor = None
         if len(entries) > limit:
-            next_cursor = cursors.encode_cursor("audit", (entries[limit - 1].id or 0,))
+            next_cursor = encode_cursor("audit", (entries[limit - 1].id or 0,))
         return entries[:limit], next_cursor
 
 

@@ -13,7 +13,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 
-from workers.contract.timesheet import TIMED_BUCKETS, Bucket, Timesheet
+from workers.contract.messages import TIMED_BUCKETS, Bucket, Timesheet
 
 HOUR = 3600.0
 # The time of new steps.

@@ -51,8 +51,7 @@ from orchestrator.jobs.model.entities import Job, JobEvent
 from orchestrator.nodes.model.records import DAY
 from orchestrator.notifications.rules import Notification
 from orchestrator.notifications.store import add_notifications
-from workers.contract.messages import FailureClass
-from workers.contract.timesheet import TIMED_BUCKETS
+from workers.contract.messages import TIMED_BUCKETS, FailureClass
 
 OwnerT = TypeVar("OwnerT", Job, Project)
 

@@ -27,7 +27,7 @@ from sqlalchemy import (
 )
 
 from orchestrator.accounts.model import DEFAULT_PROJECT
-from workers.contract.timesheet import TIMED_BUCKETS, Bucket
+from workers.contract.messages import TIMED_BUCKETS, Bucket
 
 METADATA = MetaData(
     naming_convention={

@@ -26,8 +26,7 @@ from keepstep.protocol.sanitizing import cut_text, quote_job_text
 from orchestrator.accounts.model import Project
 from orchestrator.jobs.model.entities import Job, JobEvent
 from orchestrator.jobs.model.states import JobState, StopCause
-from orchestrator.jobs.rules.insights.advice import advise_after_failure
-from orchestrator.jobs.rules.insights.job_warnings import CURED_BY
+from orchestrator.jobs.rules.insights.advice import CURED_BY, advise_after_failure
 from orchestrator.nodes.model.records import NodeEventRecord, NodeReason, NodeRecord, RepairState
 from orchestrator.nodes.rules.advice import NodeAdvice
 from orchestrator.nodes.rules.repairs import choose_remedy

@@ -30,11 +30,11 @@ from keepstep.state.plain_values import CONTAINERS
 from keepstep.state.saved_arrays import load_tree
 from keepstep.state.shards import make_sharded_node
 from keepstep.state.tree import StateError
+from orchestrator.storage.checkpoints import stream_archive
 from tests.fuzz.mutations import input_counts, mutate_bytes, mutate_value, seeded
 from tests.fuzz.side_effects import watch_side_effects
 from tests.keepstep.local_runs import store_checkpoint
 from workers.checkpoint import catalog
-from workers.checkpoint.archive import stream_archive
 from workers.contract.agent_messages import RestoreRejection
 
 pytestmark = pytest.mark.filterwarnings("ignore")

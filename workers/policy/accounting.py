@@ -17,8 +17,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from keepstep.protocol.report import RankPhase, StepTimes
-from workers.contract.messages import Outcome, RankReport
-from workers.contract.timesheet import Bucket, Timesheet
+from workers.contract.messages import Bucket, Outcome, RankReport, Timesheet
 from workers.policy.model.group import Group
 from workers.policy.model.group_state import TimeAccount
 from workers.policy.model.states import Ended, Launching, Pausing, Saving, Terminating, Training

@@ -22,8 +22,7 @@ from api.http.errors import HttpError
 from api.http.formats import paginate
 from api.pages import rendering
 from api.pages.formats import LAST_TIME
-from api.pages.forms import CheckedForm, validate_form
-from api.pages.rendering import redirect
+from api.pages.rendering import CheckedForm, redirect, validate_form
 from api.pages.views import incidents as incident_words
 from api.pages.views import job_chart, performance
 from api.pages.views.charts import GpuSignal, build_heat_map

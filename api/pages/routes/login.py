@@ -15,7 +15,7 @@ from fastapi.concurrency import run_in_threadpool
 
 from api.http import body
 from api.http.errors import HttpError
-from api.pages import forms
+from api.pages import rendering
 from api.pages.rendering import redirect, render_page
 from api.security import auth, credentials, single_sign_on
 from orchestrator.accounts.principal import Principal
@@ -78,7 +78,7 @@ async def login_form(request: Request, next: str = HOME, code: str = "") -> Resp
 async def sign_in(request: Request) -> Response:
     """Exchange a token for a session."""
     body.set_limit(request, LOGIN_LIMIT)
-    fields = await forms.read_form_fields(request, max_files=0)
+    fields = await rendering.read_form_fields(request, max_files=0)
     verifier = credentials.get_verifier(request)
     next_path = choose_redirect_path(fields.get("next", HOME))
     principal = await verifier.verify_token(request, fields.get("token", "").strip().encode())

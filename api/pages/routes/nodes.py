@@ -9,8 +9,7 @@ from typing import Literal
 from fastapi import APIRouter, Request, Response
 
 from api.http.formats import paginate
-from api.pages.forms import CheckedForm, validate_form
-from api.pages.rendering import redirect, render_page
+from api.pages.rendering import CheckedForm, redirect, render_page, validate_form
 from api.pages.routes.job_list import JobSearchParam
 from api.pages.views import nodes
 from api.pages.views.charts import build_node_chart

@@ -18,7 +18,7 @@ from pydantic import BaseModel, Field
 
 from api.http import threads
 from api.http.errors import HttpError
-from api.pages import forms
+from api.pages import rendering
 from api.pages.rendering import redirect, render_page
 from api.pages.views import job_forms
 from api.rest.dependencies import InjectedUseCases, JobRefParam
@@ -62,7 +62,7 @@ class SubmissionDraft(BaseModel):
     key: uuid.UUID = Field(default_factory=uuid.uuid4)
 
     def start_step(self) -> int | None:
-        return forms.validate_form(RetryRequest, {"step": self.step}).step
+        return rendering.validate_form(RetryRequest, {"step": self.step}).step
 
 
 @router.get("/submit")
@@ -81,18 +81,18 @@ def retry_form(use_cases: InjectedUseCases, request: Request, ref: JobRefParam) 
 
 @router.post("/submit")
 async def submit(
-    use_cases: InjectedUseCases, request: Request, form: forms.CheckedForm
+    use_cases: InjectedUseCases, request: Request, form: rendering.CheckedForm
 ) -> Response:
-    draft = forms.validate_form(SubmissionDraft, form)
+    draft = rendering.validate_form(SubmissionDraft, form)
     return await _handle_stage(use_cases, request, parent=None, draft=draft)
 
 
 @router.post("/jobs/{ref}/retry")
 async def retry(
-    use_cases: InjectedUseCases, request: Request, ref: JobRefParam, form: forms.CheckedForm
+    use_cases: InjectedUseCases, request: Request, ref: JobRefParam, form: rendering.CheckedForm
 ) -> Response:
     parent = await run_in_threadpool(use_cases.jobs.job, ref)
-    draft = forms.validate_form(SubmissionDraft, form)
+    draft = rendering.validate_form(SubmissionDraft, form)
     return await _handle_stage(use_cases, request, parent, draft)
 
 
@@ -109,7 +109,7 @@ async def _handle_stage(
     if draft.stage == "edit":
         return _render_editor(request, parent, draft)
     try:
-        draft.bundle = await _choose_bundle(use_cases, draft, forms.get_uploaded_file(request))
+        draft.bundle = await _choose_bundle(use_cases, draft, rendering.get_uploaded_file(request))
         draft.code_of = ""  # from now on, ``bundle`` names that code
         spec = await THREADS.run(
             job_forms.parse_spec,

@@ -19,7 +19,7 @@ from keepstep.common.formatting import BUCKETS, find_last_step_time
 from keepstep.protocol.report import RankPhase
 from orchestrator.costs.rules.totals import FAILURES, WASTES
 from orchestrator.jobs.rules.insights.bottleneck import BottleneckKind
-from workers.contract.timesheet import Bucket
+from workers.contract.messages import Bucket
 
 # A pause must exceed both to be mentioned.
 QUIET_S = 60.0

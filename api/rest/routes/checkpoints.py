@@ -10,7 +10,7 @@ from pydantic import Field
 from api.http import threads
 from api.http.errors import error_responses
 from api.http.formats import Page
-from api.http.streaming import TAR, GuardedStreamResponse, download_response
+from api.http.threads import TAR, GuardedStreamResponse, download_response
 from api.rest.dependencies import CursorParam, InjectedUseCases, JobRefParam, LimitParam
 from api.rest.openapi import BINARY_CONTENT
 from api.rest.serializers import serialize_checkpoint

@@ -11,7 +11,7 @@ from fastapi import APIRouter, Header, Query, Request, Response
 from api.http import threads
 from api.http.errors import error_responses, problem_response
 from api.http.formats import BAD_CURSOR, Page
-from api.http.streaming import BINARY, TAR, GuardedStreamResponse, download_response
+from api.http.threads import BINARY, TAR, GuardedStreamResponse, download_response
 from api.rest.dependencies import InjectedUseCases, JobRefParam
 from api.rest.openapi import BINARY_CONTENT
 from keepstep import schemas

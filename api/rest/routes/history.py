@@ -14,10 +14,10 @@ from typing import Annotated
 from fastapi import APIRouter, Header, Query, Response
 from fastapi.concurrency import run_in_threadpool
 
-from api.http import streaming, threads
+from api.http import threads
 from api.http.errors import error_responses
 from api.http.formats import Page, paginate
-from api.http.streaming import (
+from api.http.threads import (
     ALIVE_S,
     EVENT_STREAM_TYPE,
     KEEPALIVE_COMMENT,
@@ -137,7 +137,7 @@ async def list_events(
     """
     job = await run_in_threadpool(use_cases.jobs.job, ref)
     if EVENT_STREAM_TYPE in accept:
-        return streaming.sse_response(stream_job_events(use_cases, job.id, last_event_id or 0))
+        return threads.sse_response(stream_job_events(use_cases, job.id, last_event_id or 0))
     items, next_cursor = await run_in_threadpool(
         use_cases.queries.events, job.id, limit, cursor, newest_first=newest_first
     )

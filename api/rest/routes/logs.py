@@ -7,9 +7,9 @@ from typing import Annotated
 from fastapi import APIRouter, Header, Query
 from fastapi.concurrency import run_in_threadpool
 
-from api.http import streaming, threads
+from api.http import threads
 from api.http.errors import HttpError, error_responses, validation_error
-from api.http.streaming import EVENT_STREAM_TYPE, GuardedStreamResponse
+from api.http.threads import EVENT_STREAM_TYPE, GuardedStreamResponse
 from api.rest import log_stream
 from api.rest.dependencies import InjectedUseCases, JobRefParam
 from api.rest.log_stream import JobStory
@@ -130,7 +130,7 @@ async def get_logs(
         log_stream.stream_logs(store, selection, story, since, log_format)
     )
     if wants_events:
-        return streaming.sse_response(source)
+        return threads.sse_response(source)
     return GuardedStreamResponse(source, media_type=TEXT)
 
 

@@ -31,7 +31,7 @@ from orchestrator.nodes.rules.advice import NodeStatus
 from orchestrator.nodes.service.nodes import NodeView
 from orchestrator.status.rules import StatusItem
 from workers.contract.health import Usage
-from workers.contract.timesheet import Bucket
+from workers.contract.messages import Bucket
 
 router = APIRouter(tags=["health"])
 

@@ -20,8 +20,8 @@ from keepstep.common.formatting import (
 )
 
 if TYPE_CHECKING:
-    from keepstep.client.ranking import RankedJob
     from keepstep.client.submission.job_file import LoadedJobSpec
+    from keepstep.client.submission.sweeps import RankedJob
     from keepstep.schemas import Incident, Job, Ledger, Rank
 
 

@@ -167,7 +167,7 @@ def port_forward(
     """
     import asyncio
 
-    from keepstep.client.port_forwarding import forward_connections
+    from keepstep.client.execs import forward_connections
 
     local_port, job_port = _parse_ports(port)
     try:

@@ -1,4 +1,4 @@
-"""Reads the section ``sweep`` of a job file, and expands it into the specs of ordinary jobs. PURE.
+"""Expands the section ``sweep`` of a job file into ordinary jobs, and ranks jobs by a metric. PURE.
 
 Invariant: the values follow from the section alone, on every machine and in every release.
 """
@@ -9,16 +9,20 @@ import hashlib
 import json
 import math
 import re
-from collections.abc import Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from itertools import pairwise
 from random import Random
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from keepstep.client.errors import BadInput
 from keepstep.common.env_expansion import escape_dollars
 from keepstep.launcher.command.command_line import SHELL, split_command
+
+if TYPE_CHECKING:
+    from keepstep.schemas import Job, Metric
+
 
 MAX_JOBS = 10_000
 DEFAULT_PARALLEL = 8
@@ -314,3 +318,40 @@ def _substitute(text: str, values: Mapping[str, str], allowed: re.Pattern[str] |
         return value
 
     return _REFERENCE.sub(replace, text)
+
+
+class RankedJob(NamedTuple):
+    """A job with its last value of a metric. ``score`` is None if that is missing or not finite."""
+
+    job: Job
+    score: float | None
+
+
+def read_score(
+    job: Job, metric: str, read_values: Callable[[str, Sequence[str]], Iterable[Metric]]
+) -> float | None:
+    """Return a job's last value of ``metric``. ``read_values``: ``Client.metric_values``."""
+    # NaN arrives as text. Trainers report no score that is NaN, so a diverged job would otherwise
+    # keep its last good one.
+    if isinstance(job["metrics"].get("loss"), str):
+        return None
+    value = job["metrics"].get(metric)
+    # A job shows only the metrics of its last step, and a validation may have been earlier.
+    if value is None and job["attempt"]:
+        for piece in read_values(job["id"], [metric]):
+            _, _, value, _, _ = piece["points"][-1]
+    return value if isinstance(value, int | float) else None
+
+
+def sort_by_score(scored: Iterable[RankedJob], maximize: bool) -> list[RankedJob]:
+    """Return the best job first. Jobs that have not succeeded follow, and those without a score."""
+    sign = -1 if maximize else 1
+    return sorted(
+        scored,
+        key=lambda one: (
+            one.score is None,
+            one.job["state"] != "SUCCEEDED",
+            sign * (one.score or 0.0),
+            one.job["created_at"],
+        ),
+    )

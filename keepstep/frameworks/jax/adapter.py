@@ -40,8 +40,8 @@ from keepstep.snapshot.sampling import MAJOR_ARRAYS, choose_arrays, select_from_
 from keepstep.snapshot.sketch import LeafSelector, ReadingKind, SelectedLeaves
 from keepstep.state.arrays import NNX_CLASSES, is_array, isinstance_by_name
 from keepstep.state.parts import DEQUE, is_generator, pack_sequences, unpack_sequences
-from keepstep.state.rank_local import RankLocalState
 from keepstep.state.saved_arrays import load_tree
+from keepstep.state.saved_stages import RankLocalState
 from keepstep.state.tree import MAPPINGS, StateError, are_scalars, flatten_tree
 
 STALE_ARRAYS_WARNING = (

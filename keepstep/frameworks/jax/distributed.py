@@ -30,7 +30,7 @@ from typing import Any
 import jax
 from jax.experimental.multihost_utils import sync_global_devices
 
-from keepstep.common import exit_status
+from keepstep.common import training_exit
 from keepstep.common.untrusted_peers import cut_untrusted_peers
 from keepstep.frameworks.gpu_presence import read_gpu_assignment, require_gpus
 from keepstep.patches.jax import COMPILE_CACHE, GLOO_INTERFACE, GPU_CHECK, JOIN
@@ -324,7 +324,7 @@ def _exit_if_failed() -> None:
 
     That handler would wait for the other ranks, while they wait for this one in a collective.
     """
-    code = exit_status.exit_code
+    code = training_exit.exit_code
     if not code and hasattr(sys, "last_value"):  # Python sets that for an uncaught exception
         code = 1
     if code and has_joined():
@@ -368,7 +368,7 @@ def install_hooks() -> None:
         JOIN.wrap(jax.distributed, initialize=partial(_initialize_unguarded, mismatch))
         return
     JOIN.wrap(_get_global_state(), initialize=_initialize_in_job, shutdown=_shutdown_unless_failing)
-    JOIN.wrap(sys, exit=exit_status.exit_and_record)
+    JOIN.wrap(sys, exit=training_exit.exit_and_record)
     atexit.register(_exit_if_failed)  # runs after the script's handlers, and before that of JAX
 
 

@@ -126,8 +126,8 @@ from keepstep.state.parts import (
     set_random_state,
     unpack_sequences,
 )
-from keepstep.state.rank_local import RankLocalState
 from keepstep.state.saved_arrays import load_tree
+from keepstep.state.saved_stages import RankLocalState
 from keepstep.state.shards import ENGINE
 from keepstep.state.tree import StateError
 

@@ -12,8 +12,7 @@ import torch
 
 from keepstep.frameworks.gpu_presence import read_gpu_assignment, require_gpus
 from keepstep.patches.pytorch import MISSING_GPUS
-from keepstep.system.accelerators.torch_build import accelerator_type
-from keepstep.system.accelerators.vendors import NO_GPUS
+from keepstep.system.accelerators.vendors import NO_GPUS, accelerator_type
 
 CPU = torch.device("cpu")
 

@@ -46,8 +46,8 @@ from keepstep.state.parts import (
     restore_part,
     set_random_state,
 )
-from keepstep.state.rank_local import RankLocalState
 from keepstep.state.saved_arrays import load_tree
+from keepstep.state.saved_stages import RankLocalState
 from keepstep.state.tree import StateError
 
 MULTI_WORKER = "multi_worker_mirrored"

@@ -21,7 +21,7 @@ from keepstep.frameworks.registry import tf_config_variables
 from keepstep.frameworks.tensorflow.adapter import TensorFlowAdapter
 from keepstep.frameworks.tensorflow.multi_worker import refuse_keras_3_fit, wait_for_peer
 from keepstep.protocol.rank_config import RankConfig, RankPosition
-from keepstep.state.rank_local import RankLocalState
+from keepstep.state.saved_stages import RankLocalState
 
 STANDALONE_ROLES = ("chief", "worker", "ps")  # the roles that one process plays without a job
 

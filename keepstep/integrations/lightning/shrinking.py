@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, IterableDataset
 
-from keepstep.frameworks.pytorch.loaders.batch_groups import group_batches
+from keepstep.frameworks.pytorch.loaders.batches_loader import group_batches
 from keepstep.integrations.trainers.entry import TrainerPatches
 from keepstep.integrations.trainers.resizing import (
     GlobalBatch,

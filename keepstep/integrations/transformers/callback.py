@@ -39,9 +39,13 @@ from keepstep.integrations.trainers.training import (
     count_saved_steps,
 )
 from keepstep.integrations.transformers.fallback import UPGRADE, TrainerFallback
-from keepstep.integrations.transformers.log_history import LogHistoryEncoder, decode_log_history
 from keepstep.integrations.transformers.shrinking import TrainerShrinking
-from keepstep.integrations.transformers.trainer_loop import LoopPosition, TrainerLoop
+from keepstep.integrations.transformers.trainer_loop import (
+    LogHistoryEncoder,
+    LoopPosition,
+    TrainerLoop,
+    decode_log_history,
+)
 from keepstep.patches.patch import PatchMismatch
 from keepstep.patches.pytorch import WORKER_SEEDS
 from keepstep.patches.trainers import FIRST_STEP, LOOP

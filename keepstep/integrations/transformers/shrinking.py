@@ -14,7 +14,7 @@ import torch
 from accelerate.data_loader import BatchSamplerShard, DataLoaderShard, SeedableRandomSampler
 from torch.utils.data import BatchSampler, DataLoader, SequentialSampler
 
-from keepstep.frameworks.pytorch.loaders.batch_groups import group_batches
+from keepstep.frameworks.pytorch.loaders.batches_loader import group_batches
 from keepstep.integrations.trainers.entry import TrainerPatches
 from keepstep.integrations.trainers.resizing import (
     GlobalBatch,

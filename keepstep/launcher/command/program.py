@@ -169,7 +169,7 @@ def run_program(program: PythonProgram, report_error: "Callable[[BaseException],
             report_error(error)
     # Exit handlers cannot see the exit code, so record a failure for them in ``exit_status``. If
     # that module is not loaded, no handler needs to know.
-    exit_status = sys.modules.get("keepstep.common.exit_status")
+    exit_status = sys.modules.get("keepstep.common.training_exit")
     if code and exit_status is not None:
         exit_status.mark_failed(code)
     return code

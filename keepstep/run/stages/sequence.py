@@ -33,9 +33,9 @@ from keepstep.run.stages.handover import (
 from keepstep.run.stages.restore import read_state, unpack_rank_stages
 from keepstep.snapshot.reader import RestoredState
 from keepstep.state.parts import is_generator
-from keepstep.state.rank_local import RankLocalState
 from keepstep.state.saved_stages import (
     SOURCE_FOLDERS,
+    RankLocalState,
     SavedStage,
     StageKey,
     StageSummary,

@@ -22,9 +22,14 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from keepstep.snapshot.checkpoints.consolidation import ShardJoiner, dotted_name
+from keepstep.snapshot.checkpoints.consolidation import (
+    BASE,
+    LoraAdapter,
+    ShardJoiner,
+    dotted_name,
+    extract_lora_adapter,
+)
 from keepstep.snapshot.checkpoints.local_reader import CheckpointWarning, StoredArray, StoredFiles
-from keepstep.snapshot.checkpoints.lora import BASE, LoraAdapter, extract_lora_adapter
 from keepstep.snapshot.layout import plan_layout
 from keepstep.state.parts import unpack_sequences
 from keepstep.state.saved_stages import unpack_stages

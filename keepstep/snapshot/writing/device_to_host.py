@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any
 
 from keepstep.snapshot.writing.host_copy import ArrayCopier
 from keepstep.system.accelerators import vendors
-from keepstep.system.accelerators.torch_build import accelerator_type
+from keepstep.system.accelerators.vendors import accelerator_type
 
 if TYPE_CHECKING:
     import torch

@@ -1,4 +1,4 @@
-"""The table of GPU vendors, and the variables with which a process selects their GPUs.
+"""The table of GPU vendors, with their variables, configuration files and errors.
 
 Everything that depends on a vendor is in its row. An accelerator without a row, such as Intel's
 XPU, still gets its device, its backend and its random state, because PyTorch provides those.
@@ -9,12 +9,18 @@ the environment of the job's agent (``agent_env``). A script can still change it
 
 from __future__ import annotations
 
+import contextlib
 import os
+import pwd
+import re
 import sys
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
+from pathlib import Path
+from typing import NamedTuple
 
 from keepstep.system.accelerators import error_texts as texts
+from keepstep.system.accelerators.error_texts import GpuFault
 
 # cudaHostRegisterPortable and hipHostRegisterPortable: locked for all GPUs of the process.
 PORTABLE = 1
@@ -223,3 +229,72 @@ def _choose_gpus(wanted: list[str], own_gpus: list[str]) -> list[str]:
         return wanted
     by_position = {str(position): gpu for position, gpu in enumerate(own_gpus)}
     return [by_position[position] for position in wanted if position in by_position] or own_gpus
+
+
+def accelerator_type() -> str | None:
+    """Return a type such as "cuda", without starting a device.
+
+    None if PyTorch is not loaded, is built for CPUs, or is too old to say.
+    """
+    try:
+        return str(sys.modules["torch"].accelerator.current_accelerator().type)
+    except (KeyError, AttributeError, RuntimeError):  # version 2.6 raises without a GPU
+        return None
+
+
+def configures_interface(
+    env: Mapping[str, str], folder: Path = Path(), in_container: bool = False
+) -> bool:
+    """Return whether a file names the network interface for a process with ``env`` that runs in
+    ``folder``.
+
+    ``in_container``: the process does not see the node's own files.
+    """
+    # NCCL reads /etc/nccl.conf and one file of the user: NCCL_CONF_FILE if that is set, and
+    # otherwise ~/.nccl.conf.
+    custom_file = env.get("NCCL_CONF_FILE")
+    files = [folder / custom_file] if custom_file else []
+    if not in_container:
+        files.append(Path("/etc/nccl.conf"))
+        if not custom_file:
+            with contextlib.suppress(KeyError):  # the user may have no entry in /etc/passwd
+                home = pwd.getpwuid(os.getuid()).pw_dir  # NCCL ignores HOME
+                files.append(Path(home, ".nccl.conf"))
+    for file in filter(os.path.isfile, files):
+        with contextlib.suppress(OSError), file.open(errors="replace") as lines:
+            if any(line.startswith("NCCL_SOCKET_IFNAME=") for line in lines):
+                return True
+    return False
+
+
+_SOURCES = dict.fromkeys(source for vendor in VENDORS for source in vendor.errors)
+_ERRORS_BY_PRIORITY = sorted(
+    (
+        (row, re.compile(source.before + re.escape(row.text)))
+        for source in _SOURCES
+        for row in source.texts
+    ),
+    key=lambda each: each[0].fault,
+)
+
+
+class GpuFaultMatch(NamedTuple):
+    fault: GpuFault
+    text: str  # the known error text that matched
+    line: str  # the whole line that contains it
+
+
+def find_fault(text: str) -> GpuFaultMatch | None:
+    """Return the error in ``text`` that explains the others, or None if it has no known one.
+
+    One error often causes others, so we try the known texts in the order of ``GpuFault``, which has
+    causes before their effects. A text counts only with the context that its pattern demands, such
+    as "CUDA error: " before it.
+    """
+    for error, pattern in _ERRORS_BY_PRIORITY:
+        if error.text not in text:
+            continue
+        for line in text.splitlines():
+            if error.text in line and pattern.search(line):
+                return GpuFaultMatch(error.fault, error.text, line.strip())
+    return None

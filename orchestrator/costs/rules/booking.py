@@ -33,8 +33,7 @@ from orchestrator.jobs.rules.lifecycle.inactive_jobs import waiting_since
 from orchestrator.jobs.rules.lifecycle.unsaved_work import with_lost_work
 from orchestrator.nodes.model.node import DesiredNodeState, Node, NodeState
 from orchestrator.nodes.rules.gpu_use import warn_of_idle_gpus
-from workers.contract.messages import NodeReport, Outcome
-from workers.contract.timesheet import Bucket, Timesheet
+from workers.contract.messages import Bucket, NodeReport, Outcome, Timesheet
 
 LabelPairs = tuple[tuple[str, str], ...]
 

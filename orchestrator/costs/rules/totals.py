@@ -25,8 +25,7 @@ from orchestrator.costs.rules.prices import HourlyRate
 from orchestrator.jobs.model.entities import Attempt, Job
 from orchestrator.jobs.model.states import JobState
 from orchestrator.jobs.rules.insights.bottleneck import USE_ALL_GPUS, BottleneckVerdict
-from workers.contract.messages import Incident
-from workers.contract.timesheet import Bucket
+from workers.contract.messages import Bucket, Incident
 
 FAILURES = (Bucket.RECOVERY, Bucket.REPEATED_STEPS)
 OVERHEAD = tuple(

@@ -9,9 +9,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import astuple, dataclass
 
-from workers.contract.messages import RankReport
+from workers.contract.messages import Bucket, RankReport, Timesheet
 from workers.contract.names import is_concentrated
-from workers.contract.timesheet import Bucket, Timesheet
 
 # Older steps count half as much, so that the pace follows a job that speeds up or slows down.
 HALF_LIFE_S = 3600.0

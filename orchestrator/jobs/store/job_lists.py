@@ -27,9 +27,14 @@ from sqlalchemy import (
 )
 
 from keepstep.protocol.reasons import Reason
-from orchestrator.database import cursors
 from orchestrator.database.engine import read_transaction
-from orchestrator.database.rows import decode_readable_rows, escape_for_text_column
+from orchestrator.database.rows import (
+    CursorKey,
+    decode_cursor,
+    decode_readable_rows,
+    encode_cursor,
+    escape_for_text_column,
+)
 from orchestrator.database.tables import (
     ATTEMPTS,
     CHECKPOINTS,
@@ -109,7 +114,7 @@ def read_job_page(
     """
     kind = "jobs with active ones first" if active_first else "jobs"
     sections = _ACTIVE_FIRST if active_first else _NEWEST_FIRST
-    last_key = None if after is None else cursors.decode_cursor(kind, after, (int, float, str))
+    last_key = None if after is None else decode_cursor(kind, after, (int, float, str))
     # One more job shows whether another page follows.
     keys = _read_keys(connection, sections, conditions, limit + 1, last_key)
     # End the page where its specs get too long together, but always return one job.
@@ -120,7 +125,7 @@ def read_job_page(
     if len(keys) > page_size:
         section_number, last_row = keys[page_size - 1]
         last_time = getattr(last_row, sections[section_number].time.name)
-        next_cursor = cursors.encode_cursor(kind, (section_number, last_time, last_row.id))
+        next_cursor = encode_cursor(kind, (section_number, last_time, last_row.id))
     return _load_jobs(connection, [row.id for _, row in keys[:page_size]]), next_cursor
 
 
@@ -129,7 +134,7 @@ def _read_keys(
     sections: Sequence[_ListSection],
     conditions: Sequence[ColumnElement[bool]],
     count: int,
-    last_key: cursors.CursorKey | None,
+    last_key: CursorKey | None,
 ) -> list[tuple[int, Row[Any, Any, Any, Any]]]:
     """Return the section's number and the key columns of up to ``count`` jobs after a cursor.
 

@@ -27,11 +27,12 @@ from sqlalchemy import (
 from keepstep.protocol.reasons import LOG_REASONS, WARNINGS
 from orchestrator.accounts.model import Permission
 from orchestrator.accounts.principal import Principal
-from orchestrator.database import cursors
 from orchestrator.database.engine import read_transaction
 from orchestrator.database.rows import (
+    decode_cursor,
     decode_readable_rows,
     decode_row,
+    encode_cursor,
     escape_for_text_column,
     name_columns,
     select_without,
@@ -419,15 +420,13 @@ class JobQueries:
         """
         query = select(table).where(table.c.job_id == escape_for_text_column(job_id))
         if after is not None:
-            (last_id,) = cursors.decode_cursor(kind, after, (int,))
+            (last_id,) = decode_cursor(kind, after, (int,))
             query = query.where(table.c.id < last_id if newest_first else table.c.id > last_id)
         # One more row shows whether another page follows.
         rows = self._rows(
             query.order_by(table.c.id.desc() if newest_first else table.c.id).limit(limit + 1)
         )
-        next_cursor = (
-            cursors.encode_cursor(kind, (rows[limit - 1].id,)) if len(rows) > limit else None
-        )
+        next_cursor = encode_cursor(kind, (rows[limit - 1].id,)) if len(rows) > limit else None
         return decode_readable_rows(cls, table, rows[:limit]), next_cursor
 
     def _read_one(self, cls: type[T], table: Table, query: Executable) -> T | None:

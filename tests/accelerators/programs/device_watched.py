@@ -3,7 +3,7 @@
 import torch
 
 import keepstep
-from keepstep.dataloading.random_draws import global_generator_states, has_drawn
+from keepstep.dataloading.seek_checks import global_generator_states, has_drawn
 from tests.accelerators.subclasses import LowBitMomentum
 
 run = keepstep.start()

@@ -10,7 +10,7 @@ import torch.distributed as dist
 
 import keepstep
 from keepstep.frameworks.pytorch.flight_recorder import summarize_dumps
-from keepstep.system.accelerators.torch_build import accelerator_type
+from keepstep.system.accelerators.vendors import accelerator_type
 
 device = torch.device(accelerator_type() or "cpu")
 groups = {}

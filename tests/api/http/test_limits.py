@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from orchestrator.database import cursors
+from orchestrator.database import rows
 from tests.api.conftest import NoCluster, Running, serving
 
 REST = '"framework": "plain", "command": ["true"]'
@@ -124,10 +124,10 @@ PARAMETERS = [
     ("jobs?" + "&".join(f"label=a{n}=1" for n in range(17)), "label", "Up to 16 labels"),
     ("jobs?cursor=%00", "cursor", "send next_cursor from the previous page"),
     ("jobs?cursor=" + "x" * 501, "cursor", "500 characters"),
-    *((f"jobs?cursor={cursors.encode_cursor('jobs', (at, name))}", "cursor", "leave it out")
+    *((f"jobs?cursor={rows.encode_cursor('jobs', (at, name))}", "cursor", "leave it out")
       for at, name in [(float("nan"), "a"), (float("inf"), "a"), (1.0, "\ud800"), (1.0, "\0"), (1, "a"), ("1", "a")]),
-    (f"jobs?cursor={cursors.encode_cursor('events', (1,))}", "cursor", "not valid for the list of jobs"),
-    (f"jobs/a/events?cursor={cursors.encode_cursor('events', (2**63,))}", "cursor", "leave it out"),
+    (f"jobs?cursor={rows.encode_cursor('events', (1,))}", "cursor", "not valid for the list of jobs"),
+    (f"jobs/a/events?cursor={rows.encode_cursor('events', (2**63,))}", "cursor", "leave it out"),
     ("jobs/a/attempts?cursor=9999999999", "cursor", "next_cursor"),
     (f"jobs/{LONG}", "ref", "1 to 200 characters"),
     ("jobs/a/logs?rank=8192", "rank", "0 to 8191"),

@@ -17,8 +17,7 @@ from orchestrator.jobs.model.states import AttemptState, JobState
 from orchestrator.jobs.service.submission import new_job_id
 from tests.api.conftest import Running
 from tests.orchestrator import make
-from workers.contract.messages import CheckpointRecord, FailureClass, FollowUp, Incident, Outcome, RankReport, RankState
-from workers.contract.timesheet import Bucket
+from workers.contract.messages import Bucket, CheckpointRecord, FailureClass, FollowUp, Incident, Outcome, RankReport, RankState
 from workers.metrics.history import SegmentStore
 from workers.metrics.segment import build_series
 

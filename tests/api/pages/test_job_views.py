@@ -12,8 +12,7 @@ from api.pages.views import incidents, performance
 from api.rest.serializers import serialize_incident, serialize_rank
 from keepstep.protocol.report import RankPhase, Source
 from tests.api.pages.histories import incident, rank
-from workers.contract.messages import FailureClass, FollowUp
-from workers.contract.timesheet import Bucket
+from workers.contract.messages import Bucket, FailureClass, FollowUp
 
 
 def test_everything_has_a_description() -> None:

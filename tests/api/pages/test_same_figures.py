@@ -19,8 +19,7 @@ from tests.api.pages.conftest import Visitor
 from tests.api.pages.histories import incident
 from tests.api.server_state import set_prices
 from tests.orchestrator import make
-from workers.contract.messages import FollowUp
-from workers.contract.timesheet import Bucket
+from workers.contract.messages import Bucket, FollowUp
 
 JOB = "job-aaaaaaaaaaaa"
 USAGE = "/usage?first=2027-01-01&last=2027-01-31&group_by=job"

@@ -20,7 +20,7 @@ from orchestrator.jobs.spec.errors import MAX_PROBLEMS
 from orchestrator.jobs.spec.job_spec import JobSpec
 from tests.api.conftest import Running
 from tests.orchestrator.database import values
-from workers.contract.timesheet import Bucket
+from workers.contract.messages import Bucket
 
 
 def serialize_full_values() -> list[tuple[type, Any]]:

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from keepstep.integrations.transformers.log_history import BLOCK_ENTRIES, LogHistoryEncoder, decode_log_history
+from keepstep.integrations.transformers.trainer_loop import BLOCK_ENTRIES, LogHistoryEncoder, decode_log_history
 from tests.keepstep.local_runs import plain_run, resumed_run
 
 ENTRIES = [{"step": step, "loss": 1 / step} for step in range(1, 5 * BLOCK_ENTRIES)]

@@ -15,7 +15,7 @@ from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
 from keepstep.frameworks.jax.adapter import JaxAdapter
 from keepstep.frameworks.jax.distributed import CompilationCache, choose_rank_gpus, install_hooks, join_ranks
-from keepstep.state.rank_local import RankLocalState
+from keepstep.state.saved_stages import RankLocalState
 from keepstep.state.tree import StateError, flatten_tree, unflatten_tree
 
 jax.config.update("jax_num_cpu_devices", 4)

@@ -16,9 +16,8 @@ from keepstep.run.stages.restore import resize_stages
 from keepstep.snapshot import reader
 from keepstep.snapshot.remote_shards import DESCRIPTION, SUMMARY, RemoteCopies
 from keepstep.snapshot.writing.writer import SnapshotWriter
-from keepstep.state.rank_local import RankLocalState
 from keepstep.state.saved_arrays import ReadBatch, load_tree
-from keepstep.state.saved_stages import SavedStage, StageKey, pack_stages
+from keepstep.state.saved_stages import RankLocalState, SavedStage, StageKey, pack_stages
 from keepstep.state.shards import SCATTERED, SHARDED, ShardBox, make_sharded_node, read_box, whole_box
 from keepstep.state.tree import StateError
 from tests.workers.replication.ports import listening

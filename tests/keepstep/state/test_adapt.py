@@ -12,7 +12,7 @@ import torch
 from keepstep.frameworks.base import PlainAdapter
 from keepstep.snapshot.checkpoint_format import SavedTree, allows_elastic
 from keepstep.state import elastic
-from keepstep.state.rank_local import RankLocalState
+from keepstep.state.saved_stages import RankLocalState
 from keepstep.state.tree import StateError, flatten_tree
 
 

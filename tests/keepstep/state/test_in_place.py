@@ -10,7 +10,7 @@ import pytest
 import torch
 
 from keepstep.data import Batches
-from keepstep.dataloading.random_draws import global_generator_states
+from keepstep.dataloading.seek_checks import global_generator_states
 from keepstep.state.tree import StateError
 from tests.keepstep.frameworks.torch_runs import torch_run
 

@@ -5,7 +5,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from orchestrator.cluster import version_check
+from orchestrator.cluster.driver import program
 from orchestrator.cluster.processes.cluster_record import own_version
 from orchestrator.errors import Unavailable
 
@@ -20,24 +20,24 @@ def ray(monkeypatch: pytest.MonkeyPatch) -> Mock:
     ray.experimental.internal_kv._internal_kv_put = lambda key, value, namespace: store.update({(namespace, key): value.encode()})
     monkeypatch.setitem(sys.modules, "ray", ray)
     monkeypatch.setitem(sys.modules, "ray.experimental", ray.experimental)
-    monkeypatch.setattr(version_check, "_read_head_version", own_version)
+    monkeypatch.setattr(program, "_read_head_version", own_version)
     return ray
 
 
 def test_a_restarted_server_accepts_the_actors_of_its_version(ray: Mock) -> None:
-    version_check.require_same_keepstep("ks")
+    program.require_same_keepstep("ks")
     ray.util.list_named_actors.return_value = ["a coordinator"]
-    version_check.require_same_keepstep("ks")
+    program.require_same_keepstep("ks")
 
 
 def test_actors_from_before_an_upgrade_in_place_are_refused(ray: Mock) -> None:
     ray.util.list_named_actors.return_value = ["a coordinator"]
     with pytest.raises(Unavailable):
-        version_check.require_same_keepstep("ks")
+        program.require_same_keepstep("ks")
 
 
 @pytest.mark.usefixtures("ray")
 def test_a_head_of_another_version_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(version_check, "_read_head_version", lambda: "0.0.7")
+    monkeypatch.setattr(program, "_read_head_version", lambda: "0.0.7")
     with pytest.raises(Unavailable):
-        version_check.require_same_keepstep("ks")
+        program.require_same_keepstep("ks")

@@ -19,8 +19,7 @@ from orchestrator.jobs.store.sql_store import SqlStore
 from tests.orchestrator import make
 from tests.orchestrator.database.placed_jobs import DONE, START, Placed, sheet
 from tests.orchestrator.database.values import FENCE
-from workers.contract.messages import FailureClass, FollowUp, Incident, NodeReport, Outcome, RankReport, RankState
-from workers.contract.timesheet import Bucket
+from workers.contract.messages import Bucket, FailureClass, FollowUp, Incident, NodeReport, Outcome, RankReport, RankState
 
 
 @pytest.fixture

@@ -16,8 +16,7 @@ from orchestrator.nodes.model.node import RAY_GPU_TYPE
 from tests.orchestrator import make
 from tests.orchestrator.database.values import FENCE, submitted
 from tests.simulation.clock import SimClock
-from workers.contract.messages import Outcome
-from workers.contract.timesheet import Bucket, Timesheet
+from workers.contract.messages import Bucket, Outcome, Timesheet
 
 START = make.NOW + 15.5 * HOUR  # 2027-01-15T23:30Z
 NODES = tuple(make.node(f"n{n}", cpus=8, gpus=8, labels={RAY_GPU_TYPE: "H100"}) for n in range(2))

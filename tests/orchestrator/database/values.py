@@ -23,6 +23,7 @@ from orchestrator.jobs.model.pace import JobPace, ProgressTotals, SnapshotLag
 from orchestrator.jobs.model.states import AttemptState, JobState, Stop, StopCause
 from orchestrator.jobs.spec.job_spec import JobSpec
 from workers.contract.messages import (
+    Bucket,
     CheckpointCheck,
     CheckpointRecord,
     Failure,
@@ -35,9 +36,9 @@ from workers.contract.messages import (
     RankReport,
     RankState,
     SaveProgress,
+    Timesheet,
 )
 from workers.contract.protection import ProtectionState
-from workers.contract.timesheet import Bucket, Timesheet
 
 FENCE = 0  # of a lease that was never acquired
 T0 = 1_790_000_000.123456  # with more digits than a clock of microseconds keeps

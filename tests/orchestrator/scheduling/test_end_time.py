@@ -11,7 +11,7 @@ from orchestrator.jobs.model.pace import HALF_LIFE_S, JobPace
 from orchestrator.jobs.model.states import JobState, Stop, StopCause
 from orchestrator.scheduling.rules.end_time import estimated_end
 from tests.orchestrator.make import NOW, job, spec
-from workers.contract.timesheet import Bucket, Timesheet
+from workers.contract.messages import Bucket, Timesheet
 
 
 def sheet(steps: int, **seconds: float) -> Timesheet:

@@ -17,7 +17,7 @@ from tests.simulation.driver import Run
 from tests.simulation.scenarios import held_nodes, incidents, submit, training, trains_again, until
 from tests.simulation.scenarios import run as run  # a fixture
 from workers.contract.health import RECORDED_DRILL, GpuUsage, HealthReport, Usage
-from workers.contract.timesheet import Bucket
+from workers.contract.messages import Bucket
 
 
 def costs(run: Run) -> CostService:

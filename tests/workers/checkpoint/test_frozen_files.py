@@ -21,11 +21,11 @@ from keepstep.snapshot.checkpoint_format import FOLDER, FROZEN, NodeShare
 from keepstep.snapshot.slots import SectionKind, unpin_snapshots
 from keepstep.snapshot.writing.writer import SnapshotWriter
 from keepstep.state.tree import StateError
+from orchestrator.storage.checkpoints import stream_archive
 from tests.keepstep.conftest import shm as shm  # a fixture
 from tests.keepstep.restored import read_staged
 from tests.keepstep.snapshot.object_store import s3_url as s3_url
 from workers.checkpoint import pinned_snapshots
-from workers.checkpoint.archive import stream_archive
 from workers.checkpoint.catalog import (
     discard_failed_write,
     inspect_checkpoint,

@@ -12,11 +12,11 @@ import pytest
 from keepstep.protocol.rank_config import RankPosition
 from keepstep.protocol.verification import DELIVERED_SLOT, SketchFile, SketchHeader, read_sketch, write_sketch
 from keepstep.snapshot.writing.writer import SnapshotWriter
+from orchestrator.storage.checkpoints import stream_archive
 from tests.keepstep.conftest import shm as shm  # a fixture
 from tests.keepstep.restored import read_staged
 from tests.keepstep.snapshot.object_store import s3_url as s3_url  # a fixture
 from tests.workers.make import spec
-from workers.checkpoint.archive import stream_archive
 from workers.checkpoint.catalog import (
     list_checkpoints,
     pin_checkpoint,

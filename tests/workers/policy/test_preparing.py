@@ -5,8 +5,7 @@ from __future__ import annotations
 from orchestrator.nodes.rules.suspects import gives_strike
 from tests.workers.make import NOW, look, spec, status
 from workers.contract.group_spec import RuntimeSpec
-from workers.contract.messages import FailureClass, GroupPhase, Outcome
-from workers.contract.timesheet import Bucket
+from workers.contract.messages import Bucket, FailureClass, GroupPhase, Outcome
 from workers.policy.accounting import build_timesheet
 from workers.policy.machine import decide_group
 from workers.policy.model.group import Group, new_group

@@ -20,8 +20,8 @@ from keepstep.snapshot.reader import open_copies
 from keepstep.snapshot.slots import SectionKind, copy_path
 from keepstep.snapshot.writing.writer import SnapshotWriter
 from keepstep.state.parts import get_random_state
-from keepstep.state.rank_local import RankLocalState
 from keepstep.state.saved_arrays import ReadBatch, load_tree
+from keepstep.state.saved_stages import RankLocalState
 from keepstep.state.shards import ShardBox, make_sharded_node, read_box
 from keepstep.state.tree import StateUnavailable
 from tests.keepstep.conftest import shm as shm  # a fixture

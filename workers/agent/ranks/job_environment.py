@@ -10,8 +10,7 @@ from keepstep.common.env_expansion import VariableExpansion
 from keepstep.common.secrets import find_secrets
 from keepstep.protocol.messages import StartRank
 from keepstep.protocol.reasons import EventReason
-from keepstep.system.accelerators.nccl_config import configures_interface
-from keepstep.system.accelerators.vendors import confine_variables
+from keepstep.system.accelerators.vendors import configures_interface, confine_variables
 from workers.agent.node_context import NodeContext
 from workers.agent.ranks.rank_environment import (
     expand_for_rank,

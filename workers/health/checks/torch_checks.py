@@ -13,8 +13,12 @@ import torch
 import torch.distributed as dist
 
 from keepstep.protocol.peer_address import address_family
-from keepstep.system.accelerators.nccl_config import configures_interface
-from keepstep.system.accelerators.vendors import NVIDIA, VENDORS, detect_vendor
+from keepstep.system.accelerators.vendors import (
+    NVIDIA,
+    VENDORS,
+    configures_interface,
+    detect_vendor,
+)
 from workers.contract.health import CheckStatus
 from workers.health.checks.known_results import (
     MB,

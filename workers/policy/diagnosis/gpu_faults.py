@@ -13,7 +13,7 @@ import signal
 
 from keepstep.protocol.sanitizing import quote_job_text
 from keepstep.system.accelerators.error_texts import GpuFault
-from keepstep.system.accelerators.faults import GpuFaultMatch, find_fault
+from keepstep.system.accelerators.vendors import GpuFaultMatch, find_fault
 from workers.contract.messages import FailureClass, RankReport
 from workers.policy.model.causes import FailureCause
 

@@ -18,7 +18,7 @@ from keepstep.frameworks.registry import BASES, KERAS_3_FIT, LOST_PEER_ABORTS
 from keepstep.launcher.drills import REHEARSAL
 from keepstep.snapshot.writing.admission import UNPROTECTED, NoRoomForSnapshots
 from keepstep.system.accelerators.error_texts import ABORTED_BY_GLOO, GpuFault
-from keepstep.system.accelerators.faults import GpuFaultMatch
+from keepstep.system.accelerators.vendors import GpuFaultMatch
 from workers.contract.messages import FailureClass, RankReport
 from workers.policy.diagnosis import gpu_faults
 from workers.policy.diagnosis.gpu_faults import find_gpu_fault

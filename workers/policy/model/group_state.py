@@ -9,6 +9,7 @@ from workers.contract.agent_messages import CatalogEntry
 from workers.contract.group_spec import Assignment, EndOrder
 from workers.contract.health import NodeFault
 from workers.contract.messages import (
+    Bucket,
     CheckpointCheck,
     CheckpointRecord,
     Failure,
@@ -17,7 +18,6 @@ from workers.contract.messages import (
     NodePlace,
     Vacate,
 )
-from workers.contract.timesheet import Bucket
 
 KEPT_EVENTS = 200
 

@@ -23,7 +23,7 @@ from torch.utils.data import DataLoader, IterableDataset, get_worker_info
 
 from keepstep.common.stopwatch import PROGRESS
 from keepstep.dataloading.position import ACCELERATE_LOADERS, LOADER, STREAM, holds_inexact_stream
-from keepstep.dataloading.random_draws import global_generator_states, has_drawn
+from keepstep.dataloading.seek_checks import global_generator_states, has_drawn
 from keepstep.dataloading.streams import ExactStream, can_seek, starts_over
 from keepstep.patches.pytorch import SKIP_BATCHES
 from keepstep.state.arrays import isinstance_by_name

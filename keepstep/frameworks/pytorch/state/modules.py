@@ -23,7 +23,7 @@ from keepstep.frameworks.pytorch.state.placement import DevicePlacement, restore
 from keepstep.frameworks.pytorch.state.sharded import fit_module, read_into
 from keepstep.frameworks.pytorch.wrappers import unwrap_module
 from keepstep.patches.pytorch import DIRECT_RESTORE
-from keepstep.snapshot.checkpoints.lora import adapter_weight_name
+from keepstep.snapshot.checkpoints.consolidation import adapter_weight_name
 from keepstep.state.arrays import isinstance_by_name, memory_span
 from keepstep.state.in_place import write_in_place
 from keepstep.state.parts import unpack_sequences

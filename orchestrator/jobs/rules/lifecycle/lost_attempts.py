@@ -22,9 +22,12 @@ from orchestrator.jobs.model.actions import JobUpdate, RemoveGroup
 from orchestrator.jobs.model.entities import Attempt, Job
 from orchestrator.jobs.model.states import AttemptState, JobState
 from orchestrator.jobs.rules.lifecycle.decision import JobDecision
-from orchestrator.jobs.rules.lifecycle.reports import merge_open_incidents
+from orchestrator.jobs.rules.lifecycle.reports import (
+    give_up_verdicts,
+    mark_unverified,
+    merge_open_incidents,
+)
 from orchestrator.jobs.rules.lifecycle.unsaved_work import unsaved_remark, unsaved_steps
-from orchestrator.jobs.rules.lifecycle.verification import give_up_verdicts, mark_unverified
 from orchestrator.nodes.rules.suspects import LAUNCH_CAUSES
 from workers.contract.messages import (
     Failure,

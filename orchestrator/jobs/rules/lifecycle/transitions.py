@@ -50,7 +50,11 @@ from orchestrator.jobs.rules.lifecycle.lost_attempts import (
     refund_failed_start,
     relaunch_job,
 )
-from orchestrator.jobs.rules.lifecycle.reports import apply_report, record_report_problem
+from orchestrator.jobs.rules.lifecycle.reports import (
+    apply_report,
+    give_up_verdicts,
+    record_report_problem,
+)
 from orchestrator.jobs.rules.lifecycle.stopping import (
     begin_removal,
     complete_stop,
@@ -59,7 +63,6 @@ from orchestrator.jobs.rules.lifecycle.stopping import (
     get_attempt_stop,
 )
 from orchestrator.jobs.rules.lifecycle.unsaved_work import unsaved_remark
-from orchestrator.jobs.rules.lifecycle.verification import give_up_verdicts
 from workers.contract.messages import GroupPhase, GroupReport, Outcome
 from workers.policy.recovery.budget import RESTARTS_FORBIDDEN
 

@@ -16,7 +16,7 @@ from tests.api.cli.calls import keepstep
 from tests.api.conftest import Running
 from tests.api.server_state import set_prices
 from tests.orchestrator.database.placed_jobs import DONE, Placed, sheet
-from workers.contract.timesheet import TIMED_BUCKETS, Bucket
+from workers.contract.messages import TIMED_BUCKETS, Bucket
 
 
 @pytest.fixture

@@ -21,9 +21,9 @@ from keepstep.snapshot.checkpoints.checkpoint import VALUES
 from keepstep.snapshot.writing.writer import SnapshotWriter
 from keepstep.state.shards import ARRAY, SCATTERED, make_sharded_node
 from keepstep.state.tree import StateError
+from orchestrator.storage.checkpoints import stream_archive
 from tests.keepstep.local_runs import store_checkpoint
 from tests.keepstep.warm import Warm
-from workers.checkpoint.archive import stream_archive
 from workers.checkpoint.damage import corrupt_byte
 
 pytestmark = pytest.mark.filterwarnings("error:.*differ between the ranks", "ignore:torch.distributed is disabled")

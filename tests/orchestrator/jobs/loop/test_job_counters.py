@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from orchestrator.jobs.loop.job_counters import JobCounters
+from orchestrator.jobs.loop.reconciler import JobCounters
 from orchestrator.jobs.model.actions import JobUpdate
 from tests.orchestrator import make
 from tests.orchestrator.make import NOW

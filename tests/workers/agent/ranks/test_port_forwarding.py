@@ -16,7 +16,7 @@ import pytest
 
 from keepstep.common.tunnel import Tunnel
 from keepstep.system.tcp_sockets import is_own_address
-from workers.agent.ranks import port_forwarding
+from workers.agent.ranks import execs
 from workers.contract.orders import ExecInput
 
 pytestmark = pytest.mark.slow
@@ -48,7 +48,7 @@ class Forwarded:
     def __init__(self, port: int) -> None:
         self.problems: list[str] = []
         self.tunnel = Tunnel(report=self.problems.append)
-        self.session = port_forwarding.PortSession(port, "job-none.1.0@test")
+        self.session = execs.PortSession(port, "job-none.1.0@test")
 
     async def exchange(self) -> None:
         """Make each call twice, as after a lost answer."""
@@ -137,7 +137,7 @@ def test_a_stranger_that_takes_the_port_after_the_check_gets_no_data(monkeypatch
         stranger.listen()
         return "127.0.0.1"
 
-    monkeypatch.setattr(port_forwarding, "_choose_host", take_port)
+    monkeypatch.setattr(execs, "_choose_host", take_port)
     with echo_in_job() as (port, server), socket.socket() as stranger:
         assert "has just changed" in asyncio.run(echo_once(port))[1]
         with stranger.accept()[0] as connection:

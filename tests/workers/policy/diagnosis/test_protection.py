@@ -25,9 +25,8 @@ from tests.workers.make import (
     status,
 )
 from workers.contract.group_spec import ResumePolicy
-from workers.contract.messages import RankReport
+from workers.contract.messages import Bucket, RankReport
 from workers.contract.protection import ProtectionState
-from workers.contract.timesheet import Bucket
 from workers.policy.diagnosis.protection import DECLARED, SNAPSHOTS, UNSEEN
 from workers.policy.diagnosis.rank_progress import measure_silence
 from workers.policy.machine import decide_group

@@ -6,7 +6,7 @@ import pytest
 
 from orchestrator.jobs.model.entities import JobEvent
 from orchestrator.jobs.model.states import JobState
-from orchestrator.jobs.rules.insights.job_warnings import select_job_warnings
+from orchestrator.jobs.rules.insights.advice import select_job_warnings
 from tests.orchestrator.make import job
 from workers.contract.protection import ProtectionState, Rollback
 

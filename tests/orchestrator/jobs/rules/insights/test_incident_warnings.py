@@ -6,7 +6,7 @@ import pytest
 
 from keepstep.protocol.verification import Verification
 from orchestrator.jobs.model.entities import JobEvent
-from orchestrator.jobs.rules.insights.job_warnings import select_incident_warnings
+from orchestrator.jobs.rules.insights.advice import select_incident_warnings
 from workers.contract.messages import FailureClass, FollowUp, Incident
 
 # Each is named after the attempt and the generation that resumed.

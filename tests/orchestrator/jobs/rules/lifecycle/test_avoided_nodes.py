@@ -16,9 +16,8 @@ from orchestrator.scheduling.model import SchedulerConfig
 from orchestrator.scheduling.rules.requests import build_waiting_request
 from tests.orchestrator.make import NOW, attempt, job, report
 from tests.orchestrator.nodes.fleet import failure
-from workers.contract.messages import FailureClass, GroupEvent, NodePlace, NodeReport, RankReport, RankState
+from workers.contract.messages import Bucket, FailureClass, GroupEvent, NodePlace, NodeReport, RankReport, RankState, Timesheet
 from workers.contract.protection import ProtectionState
-from workers.contract.timesheet import Bucket, Timesheet
 from workers.policy.diagnosis.protection import SNAPSHOTS
 
 

@@ -9,7 +9,7 @@ import pytest
 
 from keepstep.protocol.report import MeasuredSaves, ProtectionLevel, ProtectionReport
 from orchestrator.jobs.model.actions import JobUpdate
-from orchestrator.jobs.rules.insights.job_warnings import select_job_warnings
+from orchestrator.jobs.rules.insights.advice import select_job_warnings
 from orchestrator.jobs.rules.lifecycle.report_validation import EVENT_REASONS
 from orchestrator.notifications.rules import build_job_notifications
 from tests.orchestrator.decisions import look, running
