@@ -23,7 +23,6 @@ from keepstep.snapshot.writing.writer import SnapshotWriter
 from keepstep.state.tree import StateError
 from tests.workers.replication.ports import flip, listening
 from workers.contract.agent_messages import HeldParity, ParityMember
-from workers.replication import parity as pacing
 from workers.replication.parity import BATCH_ROWS, SCRUB, ParityWriter
 from workers.replication.parity_file import HEAD, ParityHeader, drop_parity, iter_parity_files, list_held_parity, row_offset
 from workers.replication.parity_rebuild import ParitySource
@@ -198,7 +197,9 @@ def test_each_batch_of_rows_is_followed_by_a_pause_of_its_length(make: Make, mon
     nodes = make([[(3 * BATCH_ROWS - 1) * BLOCK]] * 2)
     nodes.snapshot(1)
     sent_s, pauses_s, receive = [], [], PeerChannel.receive_into
-    monkeypatch.setattr(pacing, "time", SimpleNamespace(monotonic=lambda: sum(sent_s) + sum(pauses_s), sleep=pauses_s.append))
+    monkeypatch.setattr(
+        "workers.replication.parity.time", SimpleNamespace(monotonic=lambda: sum(sent_s) + sum(pauses_s), sleep=pauses_s.append)
+    )
     monkeypatch.setattr(PeerChannel, "receive_into", lambda self, into: (sent_s.append(len(into) // BLOCK / 16), receive(self, into)))
     nodes.parity[0].protect(1)
     assert pauses_s == [BATCH_ROWS / 16] * 2

@@ -10,7 +10,6 @@ import httpx
 import pytest
 from sqlalchemy import event
 
-from orchestrator.database import engine as write_probe
 from tests.api.conftest import Running
 from tests.api.monitoring import scrape
 
@@ -55,7 +54,7 @@ def test_not_ready_while_the_database_cannot_be_written(server: Running, pragma:
         connection.execute(f"PRAGMA {pragma}")
 
     server.control.reconciler.once()
-    monkeypatch.setattr(write_probe, "VALID_S", 0.0)
+    monkeypatch.setattr("orchestrator.database.engine.PROBE_VALID_S", 0.0)
     with closing(engine.raw_connection()) as connection:
         connection.execute("VACUUM")  # the tables that migrations have dropped leave free pages
     event.listen(engine, "connect", restrict)
