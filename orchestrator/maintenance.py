@@ -2,9 +2,8 @@
 
 They work without a running server.
 
-To act on jobs, they take the lease as a server does. A job that
-is marked as "taken down" continues in the next cluster, and its end does not
-count as a failure. ``say`` gets sentences for the user.
+To act on jobs, they take the lease as a server does. A job that is marked as "taken down" continues
+in the next cluster, and its end does not count as a failure. ``say`` gets sentences for the user.
 """
 
 from __future__ import annotations

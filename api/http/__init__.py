@@ -1,1 +1,1 @@
-"""What all requests share: limits, bodies, errors, pagination, streams and thread pools."""
+"""What all requests share: bodies, errors, formats, headers, streams and thread pools."""

@@ -1,6 +1,5 @@
 """Streams a job's logs as text or server-sent events, once or until the job has ended.
 
-An attempt is one placement of the job on nodes, and a generation is one start of all its ranks.
 Each rank has a log per generation, which rotates through several files (its parts). A cursor says
 how far a stream has got.
 

@@ -1,8 +1,7 @@
 """Reports a rank's protection to its agent, and refuses a level below the job's minimum.
 
-The protection level says from where a job goes on after a failure: from snapshots, from the
-script's own checkpoints, or from the start. A rank writes a report only while it has less than
-snapshots. A "trainer" is the training loop of Keras, Lightning or Transformers.
+A rank writes a report only while it has less than snapshots. A "trainer" is the training loop of
+Keras, Lightning or Transformers.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Prepares a rank for a trial: seeds the libraries that its script has imported, and can turn their
 mixed precision off.
 
-A trial is one job of a study. To compare precisions, a study has two runs: one as the script is,
-and an "fp32 run" without mixed precision, which serves as the reference.
+To compare precisions, a study has two runs: one as the script is, and an "fp32 run" without mixed
+precision, which serves as the reference.
 """
 
 from __future__ import annotations

@@ -7,9 +7,9 @@
 - For each running rank it keeps a standby, which becomes a rank of the next generation. That saves
   a large part of a restart.
 
-A "generation" is one start of all ranks, and has its own "store": a child process in which the
-ranks meet. A rank starts "cold" if it executes a new interpreter instead of staying a fork. A
-"careful" launcher tries each library's import in a fork first.
+Each generation has its own "store": a child process in which the ranks meet. A rank starts "cold"
+if it executes a new interpreter instead of staying a fork. A "careful" launcher tries each
+library's import in a fork first.
 
 Methods that fork return twice: None in the launcher, and a ``ForkedChild`` in the child.
 """

@@ -1,5 +1,4 @@
-"""What rank 0 of a trial or each node of a probe writes into its log, and how
-a study reads it.
+"""What rank 0 of a trial or each node of a probe logs, and how a study reads it.
 
 The script can write anything into that log. So a value that is not a plausible number is read as
 unknown.

@@ -2,8 +2,7 @@
 
 No error in here reaches the script.
 
-A trial is a short run of a job in a study. Its facts are the sizes of the gradients, of the global
-batch and of the state.
+The facts are the sizes of the gradients, of the global batch and of the state.
 """
 
 from __future__ import annotations

@@ -221,9 +221,8 @@ class OldRankTrees(LazyList):
 class RestoredState:
     """The saved state of one step, as a rank sees it.
 
-    ``shared`` is equal on all ranks, ``own`` belongs to this rank.
-    If another number of ranks saved the state, ``own`` is None and
-    ``ranks`` has the own trees of all ranks.
+    ``shared`` is equal on all ranks, ``own`` belongs to this rank. If another number of ranks saved
+    the state, ``own`` is None and ``ranks`` has the own trees of all ranks.
     """
 
     step: int

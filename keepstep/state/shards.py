@@ -56,8 +56,7 @@ def whole_box(shape: Sequence[int]) -> ShardBox:
 def plan_copies(wanted: ShardBox, pieces: Sequence[ShardBox]) -> list[ShardCopy]:
     """Return the copies that fill ``wanted``, each element once.
 
-    If pieces overlap, the first is used. Raises StateError for missing
-    elements.
+    If pieces overlap, the first is used. Raises StateError for missing elements.
     """
     copies = []
     # These are the boxes that no piece has covered yet. Each piece cuts its overlap out of them.

@@ -1,1 +1,1 @@
-"""What KeepStep reads from Linux: processes, cgroups, free memory, sockets and GPUs."""
+"""Access to the machine: processes, limits, shared memory, sockets, GPUs and checksums."""

@@ -16,8 +16,8 @@ from workers.contract.secrets import Secrets
 class GroupBackend(Protocol):
     """Groups of Ray actors, identified by (job id, attempt).
 
-    Every call is idempotent. Raises Unavailable if Ray does not respond,
-    LeaseLost if a coordinator already follows a server with a higher ``fence``.
+    Every call is idempotent. Raises Unavailable if Ray does not respond, LeaseLost if a coordinator
+    already follows a server with a higher ``fence``.
     """
 
     def observe(
@@ -103,8 +103,8 @@ class MonitorBackend(Protocol):
     ) -> dict[str, HealthReport]:
         """Return the newest report of each living node that has one. Waits for no node.
 
-        The first call starts the monitors. ``memories``: the
-        stored ``HealthReport.memory`` by node. ``orders``: only for the nodes that have any.
+        The first call starts the monitors. ``memories``: the stored ``HealthReport.memory`` by
+        node. ``orders``: only for the nodes that have any.
         """
         ...
 

@@ -7,8 +7,7 @@ Restarts an embedded cluster that was lost, and reconnects to an existing one.
 - The driver of a lost cluster is killed, because Ray aborts it when another cluster starts at the
   same address. So is a stuck driver.
 
-The "driver" is the child process through which the server calls Ray. An "outage" is the time
-without a connected driver.
+An "outage" is the time without a connected driver.
 """
 
 from __future__ import annotations

@@ -2,8 +2,7 @@
 
 It manages that node's launcher, ranks, logs, snapshots and status pages.
 
-- It refuses orders of a coordinator that has been replaced. Each new coordinator has a higher
-  number, its ``term``.
+- It refuses orders of a coordinator with an old term.
 - Orders arrive at ``apply``, which calls the method that is marked as their handler.
 
 ``AgentParts`` lists what it manages. ``GenerationController`` carries out a recovery, and

@@ -2,7 +2,7 @@
 
 Storage is probed at starts, stops and failures, never while all ranks train. A probe that fails
 repeats itself until it passes. A restart probes only by reading, because a write with fsync would
-slow down each recovery. ``workers.policy.recovery.storage_wait`` decides what follows.
+slow down each recovery. ``workers.policy.recovery.readiness`` decides what follows.
 """
 
 from __future__ import annotations

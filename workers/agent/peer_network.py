@@ -2,7 +2,7 @@
 
 A probe is a TCP handshake with a neighbor's agent. Kernels answer it, so a busy process never looks
 like a broken link. It also needs both directions, so the two ends of a link notice a break at the
-same time. ``workers.policy.membership.lost_nodes`` relies on that.
+same time. ``workers.policy.lost_nodes`` relies on that.
 """
 
 from __future__ import annotations

@@ -2,8 +2,6 @@
 inside a code bundle.
 
 The URL of a path in a bundle is the bundle's URL, a slash, and the path.
-
-A bundle is the zip of a job's working directory.
 """
 
 from __future__ import annotations

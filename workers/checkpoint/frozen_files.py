@@ -5,7 +5,7 @@ after that, every check reads the next slice. A note beside the file says how fa
 come. Damage removes the note, so the next writer reads all, and writes the file again. It keeps its
 name, which repairs the older checkpoints too.
 
-Frozen arrays are those that training does not change. A generation is one start of all ranks.
+Frozen arrays are those that training does not change.
 """
 
 from __future__ import annotations

@@ -3,8 +3,8 @@
 Every block is verified before its bytes are handed out. A damaged slot is marked as invalid, so
 that neither a restart nor another checkpoint chooses it.
 
-A slot is the file in shared memory that holds a rank's snapshot. It has a replicated part, which is
-equal on all ranks, and a rank-local one. A pin keeps the rank from overwriting it.
+A slot has a replicated part, which is equal on all ranks, and a rank-local one. A pin keeps the
+rank from overwriting it.
 """
 
 from __future__ import annotations

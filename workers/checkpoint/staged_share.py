@@ -1,9 +1,9 @@
 """Copies a node's share of a checkpoint into a folder of shared memory, in the format of slots.
 
-A slot is the file that normally holds a rank's snapshot, so ranks and peers need to read only that
-format. The folder has one file with the shared part, which is equal on all ranks, and one with the
-own part of each rank in the share. The old ranks are those that saved the checkpoint. An image is a
-header that says where the arrays are, then the data of the checkpoint's files as it is.
+Ranks and peers then need to read only one format. The folder has one file with the shared part,
+which is equal on all ranks, and one with the own part of each rank in the share. The old ranks are
+those that saved the checkpoint. An image is a header that says where the arrays are, then the data
+of the checkpoint's files as it is.
 """
 
 from __future__ import annotations

@@ -5,10 +5,10 @@ We never overwrite a checkpoint, and write the manifest last. If the shares disa
 nothing. Frozen arrays go into files of their own, unless storage has them already: see
 ``frozen_files``.
 
-A snapshot lies in a slot in shared memory, and has two parts. The shared part is the rank's portion
-of the replica, the state that is equal on all ranks. The own part is rank-local. A tree describes a
-part's structure. Frozen arrays never change, and a tied array shares its memory with another one. A
-stage is one of several trainings in a job.
+A snapshot has two parts. The shared part is the rank's portion of the replica, the state that is
+equal on all ranks. The own part is rank-local. A tree describes a part's structure. Frozen arrays
+never change, and a tied array shares its memory with another one. A stage is one of several
+trainings in a job.
 """
 
 from __future__ import annotations

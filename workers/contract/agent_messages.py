@@ -84,8 +84,7 @@ class RankStacks:
 class SnapshotCopy:
     """A copy of a rank's state at ``step`` in a node's memory.
 
-    ``whole``: includes the arrays that all ranks share. Verified only when
-    used.
+    ``whole``: includes the arrays that all ranks share. Verified only when used.
     """
 
     rank: int

@@ -3,12 +3,9 @@
 It observes the agents, lets its ``CoordinatorCore`` decide, saves the state, then acts.
 
 - It saves each new state before it sends the orders that follow from it.
-- Orders carry the coordinator's term or the server's fencing token. Replaced coordinators and
-  servers are refused.
+- Orders carry the coordinator's term or the server's fence. Replaced coordinators and servers are
+  refused.
 - It recovers a group without server and database.
-
-A generation is one start of all ranks, and the active nodes are those that train. The term grows
-with each new coordinator, and the fencing token with each new server.
 """
 
 from __future__ import annotations

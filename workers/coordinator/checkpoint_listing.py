@@ -2,8 +2,8 @@
 
 Late answers are dropped. Storage that never responds does not block later requests.
 
-A generation is one start of all ranks. A mark is a small file that tells later attempts about a
-rollback. The origin is another job's checkpoint from which this job starts.
+A mark is a small file that tells later attempts about a rollback. The origin is another job's
+checkpoint from which this job starts.
 """
 
 from __future__ import annotations

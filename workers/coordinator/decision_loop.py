@@ -1,7 +1,7 @@
 """PURE: the coordinator without Ray, tasks and clocks.
 
-It takes over, decides, says what to save, and reports. The term grows with each new coordinator.
-The members of a group are all its nodes, and the active ones are those that train.
+It takes over, decides, says what to save, and reports. The members of a group are all its nodes,
+and the active ones are those that train.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """What a health rule is, and when a signal meets it.
 
-The rules themselves are in ``rules.toml``. Pure.
+The rules themselves are in ``rules.toml``. PURE.
 
 By default, XIDs of applications never cordon. Otherwise one buggy job would close all its nodes.
 """

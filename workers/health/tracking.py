@@ -1,4 +1,4 @@
-"""Decides when conditions begin and end: (state, one poll, rules) → next state. Pure.
+"""Decides when conditions begin and end: (state, one poll, rules) → next state. PURE.
 
 - A polled signal must meet its rule for several polls in a row, and miss it for several before the
   condition ends.

@@ -6,10 +6,10 @@ To settle time is to add it to its buckets for good. That happens only once we k
 spent on: a silence may end in a step or in a failure. The account is settled up to its ``until``.
 Each entry begins where the last one ended, so the buckets add up by construction.
 
-A generation is one start of all ranks. In the account, ``generation`` is the newest one whose start
-is settled, ``step`` its last settled step, and ``best_step`` the highest step so far, up to which
-steps count as repeated. A later stage is a training without snapshots that follows one with them. A
-rank has stepped down if it trains as it would without KeepStep.
+In the account, ``generation`` is the newest one whose start is settled, ``step`` its last settled
+step, and ``best_step`` the highest step so far, up to which steps count as repeated. A later stage
+is a training without snapshots that follows one with them. A rank has stepped down if it trains as
+it would without KeepStep.
 """
 
 from __future__ import annotations

@@ -10,8 +10,8 @@ A rule from another file returns ``Stop``, a ``GroupDecision``, a corrected grou
 again in the same state, or None. So in ``a or b``, ``b`` applies only if ``a`` has nothing to do.
 
 Invariants
-1. A generation, which is one start of all ranks, begins only when all nodes are fenced: no earlier
-   rank runs there, or can still start.
+1. A generation begins only when all nodes are fenced: no earlier rank runs there, or can still
+   start.
 2. A node that is lost, stuck or has a fatal fault is replaced, and no rank starts there. That ends
    the attempt only if it has never trained, or no other node comes.
 3. Ranks restore the newest complete step in memory, or else the newest valid checkpoint.

@@ -8,9 +8,9 @@ of the old ranks.
 
 Unverified parts count as valid. ``recovery.restore_choice`` handles the case that they are not.
 
-A slot holds a snapshot of a rank on that rank's own node, and an agent reports its slots as
-``own_snapshots``. A copy is a snapshot anywhere else. A parity file has the XOR of stripes of
-several ranks' own parts. A restore is ``pending`` if nodes must still fetch or verify parts.
+An agent reports its own ranks' slots as ``own_snapshots``. A copy is a snapshot anywhere else. A
+parity file has the XOR of stripes of several ranks' own parts. A restore is ``pending`` if nodes
+must still fetch or verify parts.
 """
 
 from __future__ import annotations

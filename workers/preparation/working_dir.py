@@ -1,4 +1,4 @@
-"""Reads the bundle, the zip with a job's code, and unpacks it as the ranks' working directory.
+"""Reads a job's bundle, and unpacks it as the ranks' working directory.
 
 The directory appears completely or not at all: we unpack beside it, then rename. Other nodes and
 later attempts reuse it, with everything that the script has written there. The server has checked

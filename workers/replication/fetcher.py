@@ -9,10 +9,10 @@ It blocks, so give each rank a thread.
 
 We write to the file instead of mapping it, which saves page faults and zeroed pages.
 
-A slot holds a snapshot of one of this node's ranks, and a copy any other snapshot. Each has an own
-part, which is rank-local, and a shared part, which is equal on all ranks. A part is an image of
-arrays, and a description with the checksums of the image's blocks. NOTHING is the header of an
-empty file. A header's ``sequence`` orders a rank's slots by age.
+A copy holds a snapshot that is not in its rank's slot. Slots and copies have an own part, which is
+rank-local, and a shared part, which is equal on all ranks. A part is an image of arrays, and a
+description with the checksums of the image's blocks. NOTHING is the header of an empty file. A
+header's ``sequence`` orders a rank's slots by age.
 """
 
 from __future__ import annotations

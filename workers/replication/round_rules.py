@@ -12,12 +12,11 @@ decides only while every node is alive.
     protect: wait until each node has parity of it
              -> the step is safe; if it is damaged, collect again
 
-If parity keeps failing or stalls, steps become safe without it for a while. A lost rank
-then stays cheap, and a lost node does not.
+If parity keeps failing or stalls, steps become safe without it for a while. A lost rank then stays
+cheap, and a lost node does not.
 
-A verdict has three steps: ``safe``, ``agreed``, and ``next``, the first that may still become safe.
-A request with ``attempt`` 0 collects, and a higher one counts the tries to protect. Parity lets the
-other nodes rebuild the state of a lost one.
+A verdict's ``next`` is the first step that may still become safe. A request with ``attempt`` 0
+collects, and a higher one counts the tries to protect.
 """
 
 from __future__ import annotations

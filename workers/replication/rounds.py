@@ -5,10 +5,8 @@ On one node, only a large one does. That news climbs the tree, and the root then
 open. A node holds its answer back until it has something to say, so a round costs a few messages,
 and no node polls.
 
-In a round, the agents agree on a step that all ranks have, protect it with parity, and then call it
-safe. The root is the first node of the tree. Each request carries a verdict, which tells the ranks
-which steps to keep. A request with ``attempt`` 0 collects the ranks' steps, and any other asks for
-the parity of the agreed one.
+The root is the first node of the tree. Each request carries a verdict, which tells the ranks which
+steps to keep.
 """
 
 from __future__ import annotations

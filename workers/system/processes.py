@@ -5,8 +5,7 @@ environment. We find processes in /proc by this mark, not by their parent, and n
 others. The group's folders in shared memory and /tmp have the same name. The owner is the KeepStep
 installation that runs the job.
 
-A *group* is one attempt of a job. A ``key`` is the start of a mark, and so selects a job, a group,
-or one of its nodes.
+A ``key`` is the start of a mark, and so selects a job, a group, or one of its nodes.
 """
 
 from __future__ import annotations

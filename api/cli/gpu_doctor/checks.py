@@ -4,10 +4,8 @@ One job trains undisturbed. Its times show what snapshots and a checkpoint cost.
 steps, so a cost includes waits for the GIL, the copy engine and memory.
 
 In each of the other jobs, the last rank gets a fault halfway through: "kill", "hang" or "assert".
-KeepStep injects the first two as drills, which are real faults caused on purpose. Each failure
-leaves an incident: KeepStep's record of its cause and its recovery. Ranks report values such as
-"weights", a hash of the weights at a fixed step, and "halfway", a hash of the weights just before
-the fault.
+KeepStep injects the first two as drills. Ranks report values such as "weights", a hash of the
+weights at a fixed step, and "halfway", a hash of the weights just before the fault.
 """
 
 from __future__ import annotations

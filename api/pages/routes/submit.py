@@ -1,7 +1,6 @@
 """Submits and retries jobs in three stages: edit the spec, review it with its plan, start.
 
-``parent`` is the job to retry, or None for a new job. A bundle is a zip of a job's code, which the
-server stores under its SHA-256.
+``parent`` is the job to retry, or None for a new job.
 
 Invariants: the form carries all state; only "start" creates a job; each review has its own
 idempotency key, so it starts at most one.

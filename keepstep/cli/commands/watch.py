@@ -1,8 +1,7 @@
 """The commands that show what a job has done: `logs`, `events`, `incidents` and more.
 
-An attempt is one placement of a job on nodes, and a generation is one start of all its ranks. An
-incident is one failure and its recovery. Its verification says whether the resume was exact, and
-its warnings say that the resume may be wrong.
+An incident's verification says whether the resume was exact, and its warnings say that the resume
+may be wrong.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Packs a working directory into a bundle: a zip of a job's code, named by its SHA-256.
+"""Packs a working directory into a bundle, which is named by its SHA-256.
 
 A survey lists the files and empty folders to pack, and what each rule leaves out. ``ignore_rules``
 decides about each path. Symbolic links are followed within the directory, and to the places in

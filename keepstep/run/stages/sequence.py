@@ -1,6 +1,6 @@
 """Leads one rank through the stages of its job, and finds the saved state of each.
 
-A stage is one training. A restart runs the script from the top, so each snapshot holds all stages.
+A restart runs the script from the top, so each snapshot holds all stages.
 """
 
 from __future__ import annotations

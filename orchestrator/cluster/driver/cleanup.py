@@ -7,9 +7,9 @@ If a node's raylet and agent die together, they leave "orphans": processes, shar
 of groups that Ray may no longer know. KeepStep searches the node for them 15 s after it rejoins,
 then every 10 minutes.
 
-A "group" is one attempt of a job, and its key is ``<job>.<attempt>``. A cleanup kills its processes
-and removes its folders. A "site" names the processes and shared memory that one Ray node can reach.
-The nodes of a local cluster share one site.
+A group's key is ``<job>.<attempt>``. A cleanup kills its processes and removes its folders. A
+"site" names the processes and shared memory that one Ray node can reach. The nodes of a local
+cluster share one site.
 """
 
 from __future__ import annotations

@@ -10,9 +10,7 @@ job and attempt.
 Import this module only after ``session.connect``, because Ray reads its settings when it is
 imported.
 
-The coordinator leads the attempt, and an agent runs its ranks on each node. A placement group is
-also called a reservation. ``key`` is ``<job>.<attempt>`` or that pair. ``fence`` is the number of
-this server's lease: a coordinator that has seen a higher one refuses the call.
+A placement group is also called a reservation. ``key`` is ``<job>.<attempt>`` or that pair.
 """
 
 from __future__ import annotations

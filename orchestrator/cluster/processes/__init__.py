@@ -1,4 +1,4 @@
 """Starts and stops Ray's own processes.
 
-``embedded_cluster`` serves ``keepstep up``. ``ray_node`` runs one of several machines.
+``embedded_cluster`` serves ``keepstep up``. ``node_supervisor`` starts every node.
 """

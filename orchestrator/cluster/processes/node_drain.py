@@ -4,8 +4,8 @@ needs the node.
 The coordinators do the rest: see ``workers.policy.recovery.planned_moves``. A job needs a node
 while it has a reservation there, and has not confirmed its end. All jobs need the head.
 
-A "group" is the Ray actors of one attempt of a job, and its key is ``<job>.<attempt>``. It has a
-reservation, a Ray placement group, on each of its nodes.
+A group's key is ``<job>.<attempt>``. It has a reservation, a Ray placement group, on each of its
+nodes.
 """
 
 from __future__ import annotations

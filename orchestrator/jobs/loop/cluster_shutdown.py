@@ -3,8 +3,7 @@
 Jobs that have just finished keep their result, so they do not run again. The others save their
 newest state and are marked as taken down, which does not count as a failure.
 
-A "group" is the Ray actors of one attempt of a job. ``fence`` is the number of the lease that the
-caller has taken from the server.
+``fence`` comes from the lease that the caller has taken from the server.
 """
 
 from __future__ import annotations

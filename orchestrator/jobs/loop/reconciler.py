@@ -7,9 +7,6 @@
 - One bad job or slow call does not hold up the others.
 - A pass may crash anywhere. The next one continues from the saved and observed state.
 
-A "group" is the Ray actors of one attempt. The "fence" is the number of this server's lease, by
-which the database and the coordinators refuse a stale server.
-
 Its Prometheus counters live in memory, so deleting a job does not lower them.
 """
 

@@ -5,8 +5,8 @@ A group that does not respond is unknown, never absent.
 Deadlines use how long this server has observed a group in its state, instead of saved times. Time
 without a server or without Ray must not count, because no request could reach the group.
 
-A group is the Ray actors of one attempt of a job, and its key is (job id, attempt). Its "view" says
-whether it is present, and holds its report. "Absent" means that Ray confirms that it is gone.
+A group's key is (job id, attempt). Its "view" says whether it is present, and holds its report.
+"Absent" means that Ray confirms that it is gone.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
 """What people can ask about jobs and their history.
 
-A cursor marks the end of a
-page, and ``after`` takes the cursor from the previous page.
+A cursor marks the end of a page, and ``after`` takes the cursor from the previous page.
 """
 
 from __future__ import annotations

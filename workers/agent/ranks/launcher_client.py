@@ -1,8 +1,7 @@
 """Starts a node's launcher, gives it orders, and tracks whether it can start ranks.
 
-The launcher (``keepstep.launcher``) is an interpreter that has imported the framework, and forks
-the ranks. A *cold* start of a rank needs a new interpreter instead of a fork. The launcher also
-runs a rendezvous store for each generation whose rank 0 is on its node.
+A *cold* start of a rank needs a new interpreter instead of a fork. The launcher runs a rendezvous
+store for each generation whose rank 0 is on its node.
 
 Start with ``LauncherClient``. Its ``LauncherLink`` calls ``on_exit`` once per start, when the
 launcher closes its socket, which is at its death at the latest.

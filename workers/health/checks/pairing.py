@@ -1,4 +1,4 @@
-"""Finds nodes with a bad network through all-reduces of two nodes. Pure.
+"""Finds nodes with a bad network through all-reduces of two nodes. PURE.
 
 A pair that fails has two suspects. Each gets a second round with a node that has passed, and fails
 only if that round fails too.

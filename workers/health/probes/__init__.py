@@ -1,1 +1,1 @@
-"""Probes read a node's GPUs, host and cloud without loading them. Start with ``devices``."""
+"""Probes passively read a node's GPUs, host and cloud. Start with ``devices``."""

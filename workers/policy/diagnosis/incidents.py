@@ -3,9 +3,8 @@
 The server does the same for lost attempts. An outage is a series of incidents with no training
 between them. Invariant: each lost step counts in one incident, even if an outage has several.
 
-A generation is one start of all ranks. ``group.recovery`` has the incident that the group is
-recovering from. An incident is ``at_least`` if its figures are lower bounds, as when no agent saw
-the ranks end.
+``group.recovery`` has the incident that the group is recovering from. An incident is ``at_least``
+if its figures are lower bounds, as when no agent saw the ranks end.
 """
 
 from __future__ import annotations

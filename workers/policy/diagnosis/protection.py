@@ -1,8 +1,5 @@
 """PURE: decides a job's level of protection, and whether that is less than the job demands.
 
-The level says what a restart would continue from: KeepStep's snapshots, the script's own
-checkpoints, or nothing.
-
 A rank has stepped down if it trains as it would without KeepStep, and so takes no snapshots.
 """
 

@@ -3,8 +3,8 @@
 Times are those of the events themselves, converted to the coordinator's clock, not those of the
 reports.
 
-A generation is one start of all ranks. In a script that reports no steps, KeepStep counts the
-optimizer's updates instead: its reports are ``counted``, and the job has a ``counted_step``.
+In a script that reports no steps, KeepStep counts the optimizer's updates instead: its reports are
+``counted``, and the job has a ``counted_step``.
 """
 
 from __future__ import annotations

@@ -3,9 +3,6 @@
 ``hang_proof`` judges hangs. Signals that KeepStep sent are never blamed. An error that only reports
 a lost peer is secondary: the first other failure is the cause. Equal causes at the same place have
 equal signatures.
-
-A drill is a fault that is injected on purpose. The launcher is the process that forks a node's
-ranks.
 """
 
 from __future__ import annotations

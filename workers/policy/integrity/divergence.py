@@ -3,9 +3,9 @@
 Ranks check a sample of their weights. ``finite_step`` in a report is the last step with a valid
 sample, and ``nan_since`` the step since which the samples are NaN. ``nonfinite`` is about metrics.
 
-An alarm is the reaction to NaN. It may start a rollback, which abandons the states after
-the last good step and restarts from a checkpoint. ``event_log.nan_generation`` is the generation
-that has been warned about NaN and trains on, because of ``restart.divergence: warn``.
+An alarm is the reaction to NaN. It may start a rollback, which abandons the states after the last
+good step and restarts from a checkpoint. ``event_log.nan_generation`` is the generation that has
+been warned about NaN and trains on, because of ``restart.divergence: warn``.
 """
 
 from __future__ import annotations

@@ -1,1 +1,1 @@
-"""PURE: what the rules take and return: a ``group``, an ``observation``, and ``actions``."""
+"""PURE: what the rules take and return: a ``group``, its ``states``, observations and actions."""

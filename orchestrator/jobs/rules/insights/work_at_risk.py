@@ -1,8 +1,6 @@
 """PURE: how much work a job would lose if a rank or a node failed now.
 
-A job resumes from a snapshot in its nodes' memory, from a peer's copy of that snapshot, or from a
-checkpoint in storage, whose step is ``job.stored_step``. ``job.protection.report`` says whether the
-script has snapshots, only its own checkpoints, or nothing.
+A job resumes from a snapshot, a peer's copy of it, or the checkpoint at ``job.stored_step``.
 """
 
 from __future__ import annotations

@@ -220,8 +220,8 @@ def resume_job(decision: JobDecision, text: str) -> None:
 def is_waiting_for_nodes(job: Job) -> bool:
     """Return whether the job waits for nodes, and for nothing else.
 
-    A pending job may instead wait for other jobs to end (``awaits``), or pause after
-    it has lost several attempts (``scheduling.retry_at``).
+    A pending job may instead wait for other jobs to end (``awaits``), or pause after it has lost
+    several attempts (``scheduling.retry_at``).
     """
     return (
         job.state is JobState.PENDING

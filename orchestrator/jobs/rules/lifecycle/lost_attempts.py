@@ -3,9 +3,8 @@
 Invariant: a lost attempt ends no job, except for a trial. A job that makes no progress waits
 without nodes, longer each time.
 
-An incident is the record of one failure and its recovery. It stays in ``job.open_incidents`` until
-the job trains again. ``job.failures`` are charged to the restart budgets, and ``job.stalled``
-counts the attempts lost in a row without progress. A trial is a short run for a study.
+An incident stays in ``job.open_incidents`` until the job trains again. ``job.failures`` are charged
+to the restart budgets, and ``job.stalled`` counts the attempts lost in a row without progress.
 
 A job from a backup may have had more attempts since. Its folder in storage then refuses all earlier
 ones, so the next attempt needs a higher number.

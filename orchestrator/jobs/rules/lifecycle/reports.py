@@ -4,9 +4,8 @@ Invariants: only a newer report or one with an outcome changes anything; best st
 never decrease, even if a restarted coordinator reports lower values. Only a rollback lowers the
 best step.
 
-A generation is one start of all ranks. An incident is one failure and its recovery, and stays in
-``job.open_incidents`` until the job trains again. ``report.first_restore`` is the state with which
-this attempt took over from earlier ones.
+An incident stays in ``job.open_incidents`` until the job trains again. ``report.first_restore`` is
+the state with which this attempt took over from earlier ones.
 
 A recovered incident has a verification at the latest when the attempt that closed it has ended.
 """
