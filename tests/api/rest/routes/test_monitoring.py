@@ -65,7 +65,7 @@ def test_not_ready_while_the_database_cannot_be_written(server: Running, pragma:
     event.remove(engine, "connect", restrict)
     engine.dispose()
     assert server.http.get("/readyz").status_code == 200
-    monkeypatch.setattr(write_probe, "VALID_S", 3600.0)
+    monkeypatch.setattr("orchestrator.database.engine.PROBE_VALID_S", 3600.0)
     statements: list[str] = []
     event.listen(engine, "before_cursor_execute", lambda *call: statements.append(call[2].split()[0]))
     assert server.http.get("/readyz").status_code == 200
