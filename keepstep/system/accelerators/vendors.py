@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import contextlib
 import os
-import pwd
 import re
 import sys
 from collections.abc import Callable, Mapping
@@ -257,6 +256,8 @@ def configures_interface(
     if not in_container:
         files.append(Path("/etc/nccl.conf"))
         if not custom_file:
+            import pwd  # Windows lacks it
+
             with contextlib.suppress(KeyError):  # the user may have no entry in /etc/passwd
                 home = pwd.getpwuid(os.getuid()).pw_dir  # NCCL ignores HOME
                 files.append(Path(home, ".nccl.conf"))

@@ -8,7 +8,7 @@ import pytest
 
 from tests.keepstep.warm import Warm
 
-GUIDE = Path(__file__).parents[3] / "docs" / "tutorial/parameter-servers.md"
+GUIDE = Path(__file__).parents[3] / "docs" / "how-to/parameter-servers.md"
 
 
 @pytest.mark.slow

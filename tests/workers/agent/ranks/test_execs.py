@@ -179,7 +179,8 @@ def test_a_terminal_shows_keys_at_once_but_no_secret(typed: str, shown: list[str
 
 
 def test_a_tunnel_reaches_the_port_of_a_command_until_its_rank_leaves_the_node(tmp_path: Path) -> None:
-    greets = "import socket; s = socket.create_server(('127.0.0.1', 0)); print(s.getsockname()[1], '.'); s.accept()[0].send(b'hello')"
+    listens = "import socket; s = socket.create_server(('127.0.0.1', 0)); print(s.getsockname()[1], '.')"
+    greets = f"{listens}\nwhile True: s.accept()[0].send(b'hello')"
 
     async def check(group: Led, agent: Agent) -> None:
         (port,) = await Command(agent, "python", "-uc", greets).pids()
