@@ -164,7 +164,7 @@ class LoaderPosition(ABC):
             batch: kept for batch, kept in self._state_by_batch.items() if batch >= oldest_needed
         } | {number: state}
 
-    def _find_lagging_state(self) -> Any:
+    def _find_state_at_last_used(self) -> Any:
         """Return the loader's state after the last batch that training has used.
 
         Return None if the loader's own state is better: it has not moved since, and no thread can

@@ -30,7 +30,7 @@ _EPOCHS_KEY = "keepstep_epochs"
 
 class _StateAfterBatch(NamedTuple):
     state: Any  # the loader's ``state_dict``
-    yielded: int  # batches in this epoch
+    batches_in_epoch: int  # so far; ``handed_out`` and ``used`` count across epochs
     generator: torch.Tensor | None  # the state of its ``generator``
 
 
@@ -57,9 +57,12 @@ class StatefulPosition(LoaderPosition):
         loader = self._loader()
         if loader.next_iter_state is not None:  # it has not applied its restored position yet
             return False
-        lagging = self._find_lagging_state()
-        used = lagging.yielded if lagging else getattr(loader._iterator, "_num_yielded", 0)
-        return used in (0, len(loader))
+        at_last_used = self._find_state_at_last_used()
+        if at_last_used is None:  # the loader has not read ahead of training
+            used_in_epoch = getattr(loader._iterator, "_num_yielded", 0)
+        else:
+            used_in_epoch = at_last_used.batches_in_epoch
+        return used_in_epoch in (0, len(loader))
 
     def has_common_epoch_ends(self, world_size: int) -> bool:
         loader = self._loader()
@@ -68,11 +71,11 @@ class StatefulPosition(LoaderPosition):
 
     def read_generator(self) -> torch.Tensor | None:
         """Return the state of the loader's ``generator`` at the position of training."""
-        lagging = self._find_lagging_state()
+        at_last_used = self._find_state_at_last_used()
         # After the newest pass, another loader may have drawn from the same generator.
-        if lagging is None or lagging is self._state_after_pass.get(self.handed_out):
+        if at_last_used is None or at_last_used is self._state_after_pass.get(self.handed_out):
             return self._read_current_generator()
-        return lagging.generator
+        return at_last_used.generator
 
     def restore_generator(self, state: torch.Tensor | None) -> None:
         """Restore the loader's ``generator``.
@@ -92,17 +95,17 @@ class StatefulPosition(LoaderPosition):
     def _read_current_generator(self) -> torch.Tensor | None:
         return None if self.generator is None else self.generator.get_state()
 
-    def _find_lagging_state(self) -> _StateAfterBatch | None:
-        lagging: _StateAfterBatch | None = super()._find_lagging_state()
+    def _find_state_at_last_used(self) -> _StateAfterBatch | None:
+        at_last_used: _StateAfterBatch | None = super()._find_state_at_last_used()
         # Validation data must know that its pass has ended, or a restart would find it empty.
         if self.only_whole_passes:
-            return self._state_after_pass.get(self.used(), lagging)
-        return lagging
+            return self._state_after_pass.get(self.used(), at_last_used)
+        return at_last_used
 
     def _read_state(self) -> Any:
-        lagging = self._find_lagging_state()
-        if lagging is not None:
-            return lagging.state
+        at_last_used = self._find_state_at_last_used()
+        if at_last_used is not None:
+            return at_last_used.state
         loader = self._loader()
         return type(loader).state_dict(loader) | _read_epochs(loader)
 

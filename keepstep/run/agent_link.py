@@ -74,7 +74,8 @@ class MetricPublisher:
 
         Raises ValueError for a value that is not a number, or for too many.
         """
-        # Without an accelerator that runs behind the host, all values are ready now.
+        # Without an accelerator that runs behind the host, all values are ready now. No step is
+        # ever pending, so other threads have nothing to publish, and we need no lock.
         if self._device_queue is None:
             at = unix_time()
             floats = {
@@ -91,13 +92,15 @@ class MetricPublisher:
         with self._lock:
             self._pending.append((step, unix_time(), metrics))
             self.publish_arrived()
-        # If the pending values could overflow the status page in the worst case, wait for them.
-        # Then the error comes from the call that has caused it.
-        if self._pending and not metrics_fit(
-            dict.fromkeys(metrics, LONGEST_FLOAT),
-            self._first_nonfinite | dict.fromkeys(metrics, step),
-        ):
+        # Wait for values that may not fit, so that the error comes from the call that caused it.
+        if self._pending and self._may_overflow_page(step, metrics):
             self.settle()
+
+    def _may_overflow_page(self, step: int, metrics: MetricValues) -> bool:
+        """Return whether the status page is too small for the worst values that could arrive."""
+        longest_values = dict.fromkeys(metrics, LONGEST_FLOAT)
+        all_nonfinite = self._first_nonfinite | dict.fromkeys(metrics, step)
+        return not metrics_fit(longest_values, all_nonfinite)
 
     def settle(self) -> None:
         """Wait for the values of all steps, and publish them."""

@@ -175,8 +175,10 @@ class Run:
         # Treat the caller as the user's code, even if it is an installed package.
         adopt_calling_package()
         self._check_restore(parts, elastic)
-        # The script may have prepared such a part for the next training, as by resetting it.
-        self.finish(saves=not (self.training and self.training.shares_objects_with(parts)))
+        # The script may have reset a reused part for the next training. Saving the previous
+        # training's last step now would then store the wrong state.
+        reuses_parts = self.training is not None and self.training.shares_objects_with(parts)
+        self.finish(saves_last_step=not reuses_parts)
         saved = self._begin_training(parts, elastic, trainer=None)
         source = self.config.restore.source if saved and self.config.restore else Source.NONE
         return SimpleNamespace(step=self.steps, source=str(source), **self.parts)
@@ -249,14 +251,14 @@ class Run:
         is_callback = self.training is not None and self.training.trainer is not None
         self._save_last_step(is_regular=is_callback, has_loop_ended=not is_callback)
 
-    def finish(self, saves: bool = True) -> None:
-        """End the current training, if there is one. ``saves``: also save its last step."""
+    def finish(self, saves_last_step: bool = True) -> None:
+        """End the current training, if there is one."""
         self._agent.settle_metrics()
         if self.training is None:
             if self._activity is Activity.AFTER_TRAINER:
                 self._agent.set_phase(RankPhase.START)
             return
-        if self._snapshots and saves:
+        if self._snapshots and saves_last_step:
             self._save_last_step(is_regular=False)
             self._snapshots.digest_last_step()
         self._end_training(StageOutcome.FINISHED)

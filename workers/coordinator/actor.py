@@ -263,11 +263,11 @@ class Coordinator:
         active_count = len(self.group.spec.nodes)  # they come first among the members
         return GroupObservation(
             members[:active_count],
-            self.listing.entries,
-            self.listing.problem,
-            past_generation=self.listing.past_generation,
-            folder_refusal=self.listing.refused,
-            run_ended=self.listing.run_ended,
+            self.listing.reading.entries,
+            self.listing.reading.problem,
+            past_generation=self.listing.reading.past_generation,
+            folder_refusal=self.listing.reading.refusal,
+            run_ended=self.listing.reading.run_ended,
             tasks=frozenset(self.checkpoints.running),
             storage_hangs=self.checkpoints.storage_hangs,
             inactive_agents=members[active_count:],
@@ -312,7 +312,7 @@ class Coordinator:
                 case FetchState():
                     await self._fetch(action)
                 case ReadCatalog(asked_at):
-                    await self.listing.read(asked_at)
+                    await self.listing.claim_and_read(asked_at)
                 case ReadHealth(generation):
                     faults = await read_faults(self.group.spec.nodes)
                     self._health = HealthReading(generation, faults)

@@ -47,22 +47,24 @@ _log = logging.getLogger(__name__)
 READ_S = 30.0  # list again after this long without an answer
 
 
+@dataclass(frozen=True)
+class FolderReading:
+    """The result of claiming and reading the job's folder."""
+
+    entries: tuple[CatalogEntry, ...] | None = None  # None: not read in this recovery yet
+    past_generation: int = -1  # the newest generation of this attempt in storage
+    run_ended: RunEnded | None = None  # the outcome of an earlier attempt
+    problem: str | None = None  # why storage could not be read
+    refusal: str | None = None  # why this attempt may not use the folder
+
+
 @dataclass
 class CatalogReader:
-    """Reads the job's folder for the coordinator, and writes marks and the outcome there.
-
-    ``entries``: None until storage was read in this recovery.
-    ``refused``: why this attempt may not use the folder.
-    ``run_ended``: the outcome of an earlier attempt.
-    """
+    """Claims and reads the job's folder for the coordinator. Writes marks and the outcome there."""
 
     spec: GroupSpec
     group: Callable[[], Group]
-    entries: tuple[CatalogEntry, ...] | None = None
-    problem: str | None = None
-    past_generation: int = -1
-    refused: str | None = None
-    run_ended: RunEnded | None = None
+    reading: FolderReading = FolderReading()
     # The newest write of each mark, by its rollback.
     _mark_writes: dict[Rollback, Future[None]] = field(default_factory=dict)
 
@@ -74,8 +76,7 @@ class CatalogReader:
         """
         group = self.group()
         if not isinstance(group.state, Restoring):
-            self.entries = None
-            self.problem = None
+            self.reading = replace(self.reading, entries=None, problem=None)
         for rollback in group.protection.rollbacks:
             self._start_writing_mark(rollback)
 
@@ -90,22 +91,24 @@ class CatalogReader:
         if write is None or (write.done() and write.exception()):
             self._mark_writes[rollback] = start_thread(write_if_mounted)
 
-    async def read(self, asked_at: float) -> None:
-        """List the checkpoints, and read what earlier attempts have left in storage.
+    async def claim_and_read(self, asked_at: float) -> None:
+        """Claim the folder, so that earlier attempts can no longer commit, and update ``reading``.
 
-        Errors end up in ``problem`` and ``refused``. ``asked_at`` is when the group began to look
-        for its state. If it has moved on since then, the results are dropped.
+        ``asked_at`` is when the group began to look for its state. If it has moved on since then,
+        the result is dropped.
         """
-        entries = None
-        past_generation = -1
-        refused = None
-        problem = None
-        run_ended = None
+        reading = await self._try_claim_and_read()
+        state = self.group().state
+        if isinstance(state, Restoring) and state.since == asked_at:
+            past_generation = max(self.reading.past_generation, reading.past_generation)
+            self.reading = replace(reading, past_generation=past_generation)
+
+    async def _try_claim_and_read(self) -> FolderReading:
         try:
             # ``self.spec`` is from the attempt's start, and the job may have claimed its folder
             # since.
             spec = replace(self.spec, owns_folder=self.group().spec.owns_folder)
-            listing = await run_in_thread(
+            entries, past_generation = await run_in_thread(
                 read_catalog,
                 spec,
                 self.group().generation.number,
@@ -115,26 +118,22 @@ class CatalogReader:
             run_ended = await run_in_thread(
                 read_outcome, self.spec.storage_url, self.spec.job_id, limit_s=READ_S
             )
-            entries, past_generation = listing
         # Another job or a later attempt owns the folder, or it is not safe to use.
         except Fenced as error:
-            refused = str(error)
+            return FolderReading(refusal=str(error))
         except TimeoutError:
             problem = f"{self.spec.storage_url} did not respond within {READ_S:.0f} s"
+            return FolderReading(problem=problem)
         except Exception as error:
             is_explained = isinstance(error, StateError)
             problem = str(error) if is_explained else f"{type(error).__name__}: {error}"
             # If the job has never used its own storage, a refusal is its own error. If it has an
             # origin, though, the error may come from the origin's storage.
             if self.group().storage_is_untried and self.spec.origin is None:
-                refused = explain_refusal(self.spec.storage_url, error)
-        group = self.group()
-        if isinstance(group.state, Restoring) and group.state.since == asked_at:
-            self.entries = entries
-            self.refused = refused
-            self.problem = problem
-            self.run_ended = run_ended
-            self.past_generation = max(self.past_generation, past_generation)
+                refusal = explain_refusal(self.spec.storage_url, error)
+                return FolderReading(problem=problem, refusal=refusal)
+            return FolderReading(problem=problem)
+        return FolderReading(entries, past_generation, run_ended)
 
     async def store_outcome(self) -> None:
         """Store the outcome, in case the cluster is lost before the server learns it.

@@ -1,7 +1,8 @@
 """Judges the machine and the jobs of `keepstep doctor --gpu`. PURE.
 
 One job trains undisturbed. Its times show what snapshots and a checkpoint cost. We compare whole
-steps, so a cost includes waits for the GIL, the copy engine and memory.
+steps, so a cost includes waits for the GIL, the copy engine and memory. The baseline is the same
+training under plain torchrun, without KeepStep. The report calls it "bare".
 
 In each of the other jobs, the last rank gets a fault halfway through: "kill", "hang" or "assert".
 KeepStep injects the first two as drills. Ranks report values such as "weights", a hash of the
@@ -334,8 +335,11 @@ WARM_UP_STEPS = 3 * SNAPSHOT_EVERY  # the first snapshots allocate memory, and a
 CHECKPOINT_STEP = WARM_UP_STEPS + 4 * SNAPSHOT_EVERY
 
 
-def judge_timing(job: DoctorJobResult, bare: DoctorJobResult) -> Iterator[AcceptanceCheck]:
-    """Report the costs in a job that has succeeded. No time is too long to pass."""
+def judge_timing(job: DoctorJobResult, baseline: DoctorJobResult) -> Iterator[AcceptanceCheck]:
+    """Report the costs in a job that has succeeded. No time is too long to pass.
+
+    ``baseline``: the same training without KeepStep.
+    """
     seconds = _measure_steps(job)
     periods = [
         seconds[first : first + SNAPSHOT_EVERY]
@@ -343,7 +347,7 @@ def judge_timing(job: DoctorJobResult, bare: DoctorJobResult) -> Iterator[Accept
     ]
     # A period begins with a snapshot, which has ended before its last two steps.
     step_s = median(one for period in periods for one in period[-2:])
-    yield _judge_step(step_s, bare)
+    yield _judge_step(step_s, baseline)
     yield _judge_snapshot(job, [sum(period) - SNAPSHOT_EVERY * step_s for period in periods])
     yield _judge_checkpoint(job, step_s)
 
@@ -353,12 +357,14 @@ def _measure_steps(job: DoctorJobResult) -> list[float]:
     return [0.0, *(end - begin for begin, end in pairwise(job.ranks[0]["began_at"]))]
 
 
-def _judge_step(step_s: float, bare: DoctorJobResult) -> AcceptanceCheck:
-    if bare.problem:
-        return bare.failed_check("step", bare.problem)
-    bare_s = median(_measure_steps(bare)[WARM_UP_STEPS:])
-    detail = f"{format_duration(bare_s)} bare, {_compare(step_s, bare_s)} without a snapshot"
-    return AcceptanceCheck("step", "pass", detail, figures={"bare_s": bare_s, "step_s": step_s})
+def _judge_step(step_s: float, baseline: DoctorJobResult) -> AcceptanceCheck:
+    if baseline.problem:
+        return baseline.failed_check("step", baseline.problem)
+    baseline_s = median(_measure_steps(baseline)[WARM_UP_STEPS:])
+    detail = (
+        f"{format_duration(baseline_s)} bare, {_compare(step_s, baseline_s)} without a snapshot"
+    )
+    return AcceptanceCheck("step", "pass", detail, figures={"bare_s": baseline_s, "step_s": step_s})
 
 
 def _judge_snapshot(job: DoctorJobResult, costs_s: list[float]) -> AcceptanceCheck:

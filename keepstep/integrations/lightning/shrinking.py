@@ -50,7 +50,7 @@ class FitShrinking:
     def __init__(self, trainer: Trainer, patches: TrainerPatches) -> None:
         self.global_batch: GlobalBatch | None = None  # None: we cannot divide the loader's batches
         self._trainer = trainer
-        self._loader: DataLoader[Any] | None = None  # the one that ``global_batch`` describes
+        self._adopted_loader: DataLoader[Any] | None = None  # ``global_batch`` describes it
         self._full_size = read_environment().full_world_size
         self._has_shrunk = has_shrunk()
         self._other_batches: list[Any] = []  # of the current group; Lightning has the first
@@ -62,31 +62,37 @@ class FitShrinking:
         module = trainer.lightning_module
         fits = FIT_SHRINKING.fits(epoch_loop=trainer.fit_loop.epoch_loop, LightningModule=module)
         return {
-            _OTHER_LOADER: trainer.train_dataloader is not self._loader,
+            _OTHER_LOADER: trainer.train_dataloader is not self._adopted_loader,
             _MANUAL: not module.automatic_optimization,
             _RELOADS: trainer.reload_dataloaders_every_n_epochs,
             _OTHER_VERSION: not fits,
         }
 
     def adopt_loader(self, process: Callable[[Any], Any], original: Any) -> Any:
-        """Wrap the strategy's ``process_dataloader``, while Lightning sets up the training data."""
+        """Record the training loader's global batch, and return the loader to train on.
+
+        In a job that has shrunk, that loader yields groups, with a batch for each rank that this
+        one serves. ``process`` is the strategy's ``process_dataloader``, which this method wraps.
+        """
         loader = process(original)
-        batches: Any = getattr(loader, "batch_sampler", None)
-        is_default = (
-            type(loader) is DataLoader
-            and not isinstance(loader.dataset, IterableDataset)
-            and type(batches) is BatchSampler
-            and self._spans_all_ranks(batches.sampler)
-        )
-        if not is_default:
-            return loader
+        if not self._can_divide_batches(loader):
+            return loader  # ``list_obstacles`` reports any loader that we have not adopted
+        batches = loader.batch_sampler
         if self._has_shrunk:
             loader = group_batches(loader, batches, self._make_shard, list_served_ranks())
-        self._loader = loader
+        self._adopted_loader = loader
         self.global_batch = GlobalBatch(
             self._full_size, batches.batch_size, self._trainer.accumulate_grad_batches, len(loader)
         )
         return loader
+
+    def _can_divide_batches(self, loader: Any) -> bool:
+        return (
+            type(loader) is DataLoader
+            and not isinstance(loader.dataset, IterableDataset)
+            and type(loader.batch_sampler) is BatchSampler
+            and self._spans_all_ranks(loader.batch_sampler.sampler)
+        )
 
     def _spans_all_ranks(self, sampler: Any) -> bool:
         ranks = self._trainer.world_size

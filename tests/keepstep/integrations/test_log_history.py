@@ -28,6 +28,9 @@ def test_the_text_of_a_growing_history_stays_short() -> None:
 
 
 def test_a_repeated_step_with_other_times_gives_the_same_array() -> None:
-    earlier = ENTRIES[: 2 * BLOCK_ENTRIES - 1]
-    first, repeated = (LogHistoryEncoder().encode([*earlier, {"eval_runtime": seconds}]) for seconds in (1.5, 2.25))
+    """The verification of a resume compares arrays bit for bit, so the newest entry must stay in the text."""
+    count_that_starts_the_array = 2 * BLOCK_ENTRIES
+    earlier = ENTRIES[: count_that_starts_the_array - 1]
+    first = LogHistoryEncoder().encode([*earlier, {"eval_runtime": 1.5}])
+    repeated = LogHistoryEncoder().encode([*earlier, {"eval_runtime": 2.25}])
     assert first["older_history"].tobytes() == repeated["older_history"].tobytes()

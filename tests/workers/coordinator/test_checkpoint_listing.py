@@ -45,21 +45,21 @@ def test_a_stale_listing_is_dropped(monkeypatch: pytest.MonkeyPatch, meanwhile: 
 
     monkeypatch.setattr(listings, "read_catalog", read)
     listing = CatalogReader(spec(), lambda: now[0])
-    asyncio.run(listing.read(NOW))
-    assert listing.entries == (FOUND if kept and not refused else None)
-    assert listing.past_generation == (7 if kept and not refused else -1)
-    assert (listing.refused is not None) is (kept and refused)
+    asyncio.run(listing.claim_and_read(NOW))
+    assert listing.reading.entries == (FOUND if kept and not refused else None)
+    assert listing.reading.past_generation == (7 if kept and not refused else -1)
+    assert (listing.reading.refusal is not None) is (kept and refused)
 
 
 def test_the_listing_is_forgotten_once_ranks_run(tmp_path: Path) -> None:
     now = [ASKED]
     listing = CatalogReader(spec(storage_url=str(tmp_path)), lambda: now[0])
-    asyncio.run(listing.read(NOW))
-    assert listing.entries == ()
+    asyncio.run(listing.claim_and_read(NOW))
+    assert listing.reading.entries == ()
     for state, found in ((Restoring(NOW, STORAGE_30), ()), (Restoring(NOW), ()), (Launching(NOW), None)):
         now[0] = ASKED.enter(state)
         listing.follow_decision()
-        assert listing.entries == found
+        assert listing.reading.entries == found
 
 
 def test_unresponsive_storage_is_reported_and_asked_again(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -67,9 +67,9 @@ def test_unresponsive_storage_is_reported_and_asked_again(monkeypatch: pytest.Mo
     monkeypatch.setattr(listings, "read_catalog", lambda *asked: released.wait(20))
     monkeypatch.setattr(listings, "READ_S", 0.05)
     listing = CatalogReader(spec(), lambda: ASKED)
-    asyncio.run(listing.read(NOW))
+    asyncio.run(listing.claim_and_read(NOW))
     released.set()
-    assert listing.problem == "/storage/job-x did not respond within 0 s"
+    assert listing.reading.problem == "/storage/job-x did not respond within 0 s"
 
 
 def ref(url: str, job_id: str, step: int, attempt: int, generation: int) -> CheckpointRef:
@@ -122,19 +122,19 @@ def test_the_next_attempt_learns_of_a_final_outcome(tmp_path: Path, outcome: Out
     over = group(Ended(NOW, Ending(outcome, Reason.INCOMPLETE, "so it was", ended_at=NOW)), given=first)
     asyncio.run(CatalogReader(first, lambda: over).store_outcome())
     listing = CatalogReader(second, lambda: ASKED)
-    asyncio.run(listing.read(ASKED.state.since))
+    asyncio.run(listing.claim_and_read(ASKED.state.since))
     left = RunEnded(first.job_id, 1, GENERATION, outcome, Reason.INCOMPLETE, "so it was", NOW)
-    assert listing.run_ended == (left if outcome in (Outcome.SUCCEEDED, Outcome.FAILED) else None)
+    assert listing.reading.run_ended == (left if outcome in (Outcome.SUCCEEDED, Outcome.FAILED) else None)
     other = CatalogReader(spec(storage_url=str(tmp_path), job_id="job-y"), lambda: ASKED)
-    asyncio.run(other.read(ASKED.state.since))
-    assert (other.run_ended, other.refused is not None) == (None, True)
+    asyncio.run(other.claim_and_read(ASKED.state.since))
+    assert (other.reading.run_ended, other.reading.refusal is not None) == (None, True)
 
 
 def test_an_attempt_that_was_replaced_does_not_say_how_the_run_ended(tmp_path: Path) -> None:
     first, second = (spec(storage_url=str(tmp_path), attempt=number) for number in (1, 2))
     listing = CatalogReader(second, lambda: ASKED)
-    asyncio.run(listing.read(ASKED.state.since))
+    asyncio.run(listing.claim_and_read(ASKED.state.since))
     over = group(Ended(NOW, Ending(Outcome.FAILED, Reason.INCOMPLETE, "", ended_at=NOW)), given=first)
     asyncio.run(CatalogReader(first, lambda: over).store_outcome())
-    asyncio.run(listing.read(ASKED.state.since))
-    assert (listing.run_ended, listing.entries) == (None, ())
+    asyncio.run(listing.claim_and_read(ASKED.state.since))
+    assert (listing.reading.run_ended, listing.reading.entries) == (None, ())

@@ -15,23 +15,27 @@ from workers.policy.model.states import Ended
 
 pytestmark = pytest.mark.exhaustive
 
+# Trainers "a" and "b" take turns through files. "a" starts first and takes snapshots. "b" joins it, and "a" kills both.
+# After the restart, "b" starts first, so it could get the state of "a".
 TURNS = """
 import os, sys, time, pathlib
 name, generation = sys.argv[-1], int(os.environ["KEEPSTEP_GENERATION"])
-def wait(file):
+def wait_for(file):
     while not os.path.exists(file):
         time.sleep(0.01)
 def before_step(step):
-    print(step, end="", file=open(f"steps-{name}{generation}", "a"), flush=True)
+    print(step, file=open(f"steps-{name}-{generation}", "a"), flush=True)
     if (name, step, generation) == ("a", 3, 0):
-        pathlib.Path("go").touch()
-        wait("b-has-trained")
+        pathlib.Path("a-has-trained").touch()
+        wait_for("b-has-trained")
         os.killpg(0, 9)
     if (name, step, generation) == ("b", 3, 0):
         pathlib.Path("b-has-trained").touch()
-        wait("never")
-if (name, generation) in (("b", 0), ("a", 1)):
-    wait("steps-b1" if generation else "go")
+        wait_for("never")
+if (name, generation) == ("b", 0):
+    wait_for("a-has-trained")
+if (name, generation) == ("a", 1):
+    wait_for("steps-b-1")
 """
 SMALL_TRAINER = """
 import keepstep.run.start
@@ -57,17 +61,24 @@ arguments = transformers.TrainingArguments(name, max_steps=5, save_steps=2, use_
 trainer = transformers.Trainer(Model(2, 1), arguments, train_dataset=[{"x": torch.ones(2)}] * 99)
 trainer.train()
 """
-BOTH = "python train.py --name a & python train.py --name b & wait"
+START_BOTH_TRAINERS = "python train.py --name a & python train.py --name b & wait"
+FIRST_START, RESTART = 0, 1  # generations
+ALL_STEPS = [0, 1, 2, 3, 4]
+
+StepsByTrainerAndGeneration = dict[tuple[str, int], list[int]]
 
 
-def read_steps(folder: Path) -> dict[str, str]:
-    """Return them by training and generation."""
-    return {path.name[-2:]: path.read_text() for path in folder.rglob("steps-*")}
+def read_steps(folder: Path) -> StepsByTrainerAndGeneration:
+    steps = {}
+    for path in folder.rglob("steps-*"):
+        _, trainer, generation = path.name.split("-")
+        steps[trainer, int(generation)] = [int(line) for line in path.read_text().splitlines()]
+    return steps
 
 
 @pytest.fixture
 def run_job(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Any:
-    async def run(script: str, command: str, **fields: Any) -> tuple[GroupReport, dict[str, str]]:
+    async def run(script: str, command: str, **fields: Any) -> tuple[GroupReport, StepsByTrainerAndGeneration]:
         spec = led_spec(tmp_path, processes_per_node=1, snapshot_every_steps=1, command=("sh", "-c", command), **fields)
         async with coordinated(spec, monkeypatch, script) as group:
             await group.until(lambda: isinstance(group.coordinator.group.state, Ended), within=240)
@@ -78,12 +89,15 @@ def run_job(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Any:
 
 @pytest.mark.parametrize("script", [SMALL_TRAINER, HUGGING_FACE], ids=["small", "transformers"])
 def test_concurrent_trainers_all_start_over_and_say_so(run_job: Any, script: str) -> None:
-    report, steps = run_job(TURNS + script, BOTH)
-    assert (report.outcome, steps["a1"], steps["b1"]) == ("SUCCEEDED", "01234", "01234"), report.message
+    report, steps = run_job(TURNS + script, START_BOTH_TRAINERS)
+    assert report.outcome == "SUCCEEDED", report.message
+    assert steps["a", RESTART] == ALL_STEPS
+    assert steps["b", RESTART] == ALL_STEPS
     assert "at the same time" in report.protection.report.reason
     assert any(event.reason == "StartedOver" for event in report.events)
 
 
 def test_a_second_trainer_is_refused_if_the_job_demands_snapshots(run_job: Any) -> None:
-    report, steps = run_job(TURNS + SMALL_TRAINER, BOTH, min_protection="snapshots")
-    assert (report.reason, list(steps)) == ("UserError", ["a0"])
+    report, steps = run_job(TURNS + SMALL_TRAINER, START_BOTH_TRAINERS, min_protection="snapshots")
+    assert report.reason == "UserError"
+    assert list(steps) == [("a", FIRST_START)]

@@ -54,7 +54,7 @@ AT_40 = committed(40)
 SAVE = SaveCheckpoint(GENERATION, 40)
 READ, DRILL = VerifyCheckpoint(AT_40.url), VerifyCheckpoint(AT_40.url, drilled=True)
 UNPIN = UnpinSnapshots((40,))
-KEPT = CheckpointState(read_back=AT_40.url)
+READ_BACK_DONE = CheckpointState(read_back=AT_40.url)
 
 
 def pins(*steps: int | None, **changes: Any) -> GroupObservation:
@@ -62,7 +62,7 @@ def pins(*steps: int | None, **changes: Any) -> GroupObservation:
     return look(*(status(n, rank(n), pinned={} if s is None else {n: s}) for n, s in enumerate(steps)), **changes)
 
 
-def trains(*records: CheckpointRecord, state: CheckpointState = KEPT, **changes: Any) -> Group:
+def trains(*records: CheckpointRecord, state: CheckpointState = READ_BACK_DONE, **changes: Any) -> Group:
     return change_group(TRAINS, checkpoints=records, checkpointing=state, **changes)
 
 
@@ -70,24 +70,24 @@ def trains(*records: CheckpointRecord, state: CheckpointState = KEPT, **changes:
     ("before", "seen", "actions"),
     [
         pytest.param(trains(), pins(None, None), (), id="no pin"),
-        pytest.param(trains(), pins(40, None), (), id="one has not pinned yet"),
-        pytest.param(trains(), pins(40, 40), (SAVE,), id="all have"),
+        pytest.param(trains(), pins(40, None), (), id="one rank has not pinned yet"),
+        pytest.param(trains(), pins(40, 40), (SAVE,), id="all ranks have pinned"),
         pytest.param(trains(spec=spec(1)), look(status(0, rank(0), pinned={0: 40})), (SAVE,), id="a single node has no peer to copy to"),
-        pytest.param(trains(), pins(40, 40, tasks=frozenset({SAVE})), (), id="one in flight"),
+        pytest.param(trains(), pins(40, 40, tasks=frozenset({SAVE})), (), id="a save is already running"),
         pytest.param(trains(), pins(40, 40, tasks=frozenset({DRILL})), (SAVE,), id="the check of a drill holds up nothing"),
         pytest.param(trains(), pins(40, 40, storage_hangs=True), (UNPIN,), id="storage hangs"),
         pytest.param(trains(state=CheckpointState(retry_at=NOW + 1)), pins(40, 40), (UNPIN,), id="storage failed a moment ago"),
-        pytest.param(trains(state=CheckpointState(retry_at=NOW)), pins(40, 40), (SAVE,), id="it is tried again"),
-        pytest.param(trains(state=CheckpointState(failed=(GENERATION, 40))), pins(40, 40), (UNPIN,), id="but never the same step"),
-        pytest.param(trains(AT_40, state=CheckpointState()), pins(40, 40), (UNPIN, READ), id="then it is read back"),
+        pytest.param(trains(state=CheckpointState(retry_at=NOW)), pins(40, 40), (SAVE,), id="a save is retried after the backoff"),
+        pytest.param(trains(state=CheckpointState(failed=(GENERATION, 40))), pins(40, 40), (UNPIN,), id="a failed step is never retried"),
+        pytest.param(trains(AT_40, state=CheckpointState()), pins(40, 40), (UNPIN, READ), id="a new checkpoint is read back"),
         pytest.param(trains(AT_40), pins(40, 40), (UNPIN,), id="the status is older than the unpin"),
-        pytest.param(trains(replace(AT_40, generation=2)), pins(40, 40), (UNPIN,), id="an earlier generation saved it"),
-        pytest.param(trains(AT_40), pins(None, None), (), id="done"),
+        pytest.param(trains(replace(AT_40, generation=2)), pins(40, 40), (UNPIN,), id="an earlier generation saved the step"),
+        pytest.param(trains(AT_40), pins(None, None), (), id="saved and unpinned"),
         pytest.param(trains(), pins(40, 42), (UNPIN,), id="a pin is left over"),
         pytest.param(group(Training(NOW - 10)), ranks_seen(rank(0, step=None), rank(1)), (), id="no step yet"),
     ],
 )
-def test_next_actions_while_ranks_train(before: Group, seen: GroupObservation, actions: Any) -> None:
+def test_a_step_is_saved_once_all_ranks_have_pinned_it_and_storage_is_ready(before: Group, seen: GroupObservation, actions: Any) -> None:
     decision = decide_group(before, seen, NOW)
     assert (decision.actions, type(decision.group.state)) == (actions, Training)
 
@@ -117,7 +117,7 @@ def test_a_missed_checkpoint_is_not_requested_if_a_regular_one_comes_as_soon(eve
     assert decide_group(before, pins(None, None), NOW).actions == actions
 
 
-def test_by_time_the_ranks_are_asked_once() -> None:
+def test_a_checkpoint_that_is_due_by_time_is_requested_once() -> None:
     before = trains(spec=spec(every_seconds=5.0), state=CheckpointState())
     first = decide_group(before, pins(None, None), NOW)
     assert first.actions == (RequestCheckpoint(42),)
@@ -138,29 +138,29 @@ def test_steps_that_are_done_again_are_saved_too() -> None:
 
 
 LISTED = tuple(found(step) for step in (40, 30, 20, 10))
-EIGHT = (*LISTED, *map(found, (9, 8, 7, 6)))
-OLD = PruneCheckpoints(tuple(found(step).url for step in range(6, 11)))
+EIGHT_LISTED = (*LISTED, *map(found, (9, 8, 7, 6)))
+PRUNE_OLD = PruneCheckpoints(tuple(found(step).url for step in range(6, 11)))
 
 
 @pytest.mark.parametrize(
     ("result", "actions", "expected"),
     [
-        pytest.param(CheckpointSaved(AT_40), (), [], id="committed"),
+        pytest.param(CheckpointSaved(AT_40), (), [], id="a save is committed"),
         pytest.param(
             CheckpointSaved(replace(AT_40, generation=2), late=True),
             (PruneCheckpoints((AT_40.url,)),),
             [],
-            id="late, its generation has failed",
+            id="a late save of a failed generation",
         ),
-        pytest.param(CheckpointSaved(AT_40, late=True), (), [], id="late, it still trains"),
-        pytest.param(TaskFailed(SAVE, "full"), (), ["CheckpointFailed: step 40: full"], id="failed"),
-        pytest.param(CheckpointVerified(READ, None, 0.1, EIGHT), (OLD,), [], id="it holds: an older one may go"),
-        pytest.param(CheckpointVerified(READ, None, 0.1, LISTED[:3]), (), [], id="as many as are kept"),
+        pytest.param(CheckpointSaved(AT_40, late=True), (), [], id="a late save of the running generation"),
+        pytest.param(TaskFailed(SAVE, "full"), (), ["CheckpointFailed: step 40: full"], id="a save fails"),
+        pytest.param(CheckpointVerified(READ, None, 0.1, EIGHT_LISTED), (PRUNE_OLD,), [], id="a valid read-back prunes old checkpoints"),
+        pytest.param(CheckpointVerified(READ, None, 0.1, LISTED[:3]), (), [], id="a valid read-back with nothing to prune"),
         pytest.param(
             CheckpointVerified(READ, "flipped", 0.1),
             (),
             [f"StateUnusable: {AT_40.url} is damaged: flipped (found in 0.100 s)"],
-            id="it does not hold: none goes",
+            id="a damaged read-back prunes nothing",
         ),
         pytest.param(
             TaskFailed(READ, "away"), (), ["CheckpointFailed: old checkpoints were not removed: away"], id="storage does not answer"
@@ -169,13 +169,13 @@ OLD = PruneCheckpoints(tuple(found(step).url for step in range(6, 11)))
             CheckpointVerified(DRILL, "flipped", 0.1),
             (),
             [f"StateUnusable: {AT_40.url} is damaged, caused by a drill: flipped (found in 0.100 s)"],
-            id="a drill is found",
+            id="a drill's damage is found",
         ),
         pytest.param(
             CheckpointVerified(DRILL, None, 0.1),
             (),
             [f"StateUnusable: a drill damaged {AT_40.url}, but reading it back found no error"],
-            id="it is not",
+            id="a drill's damage is missed",
         ),
         pytest.param(
             TaskFailed(DRILL, "away"),
@@ -187,7 +187,7 @@ OLD = PruneCheckpoints(tuple(found(step).url for step in range(6, 11)))
             CheckpointsPruned((found(10).url,), ("x is in use",)),
             (),
             ["CheckpointFailed: x is in use. KeepStep tries again after each checkpoint"],
-            id="one cannot be removed",
+            id="a checkpoint cannot be removed",
         ),
     ],
 )
@@ -197,18 +197,35 @@ def test_the_result_of_a_task_gives_events_and_further_tasks(result: TaskResult,
     assert [f"{e.reason}: {e.message}" for e in decision.group.event_log.events] == expected
 
 
-def test_storage_that_fails_is_left_alone_for_longer_each_time() -> None:
-    """An event each time would push all others out of the list."""
-    before, pauses = trains(), []
-    for _ in range(3):
-        before = decide_group(before, pins(None, None, task_results=(TaskFailed(SAVE, "full"),)), NOW).group
-        pauses.append(before.checkpointing.retry_at - NOW)
-    assert pauses == [RETRY_S, 2 * RETRY_S, 4 * RETRY_S]
-    after = decide_group(before, pins(None, None, task_results=(CheckpointSaved(AT_40),)), NOW).group
-    assert (after.checkpointing.failures, after.checkpointing.retry_at) == (0, 0.0)
-    ended_first = decide_group(trains(), pins(None, None, task_results=(TaskFailed(SAVE, "given up", unwanted=True),)), NOW).group
-    assert ended_first.checkpointing.retry_at == 0.0
-    assert checkpoint_backoff_s(2000) == RETRY_MAX_S
+def after_result(before: Group, result: TaskResult) -> Group:
+    return decide_group(before, pins(None, None, task_results=(result,)), NOW).group
+
+
+def after_failed_saves(count: int) -> Group:
+    after = trains()
+    for _ in range(count):
+        after = after_result(after, TaskFailed(SAVE, "full"))
+    return after
+
+
+@pytest.mark.parametrize(("failures", "backoff_s"), [(1, RETRY_S), (2, 2 * RETRY_S), (3, 4 * RETRY_S)])
+def test_the_backoff_doubles_with_each_failed_save(failures: int, backoff_s: float) -> None:
+    assert after_failed_saves(failures).checkpointing.retry_at - NOW == backoff_s
+
+
+def test_a_saved_checkpoint_resets_the_backoff() -> None:
+    after = after_result(after_failed_saves(3), CheckpointSaved(AT_40))
+    assert after.checkpointing.failures == 0
+    assert after.checkpointing.retry_at == 0.0
+
+
+def test_a_save_that_ends_with_its_generation_causes_no_backoff() -> None:
+    after = after_result(trains(), TaskFailed(SAVE, "given up", unwanted=True))
+    assert after.checkpointing.retry_at == 0.0
+
+
+def test_the_backoff_has_an_upper_limit() -> None:
+    assert checkpoint_backoff_s(failures=2000) == RETRY_MAX_S
 
 
 @pytest.mark.parametrize(
@@ -217,43 +234,72 @@ def test_storage_that_fails_is_left_alone_for_longer_each_time() -> None:
         pytest.param(LISTED, {}, (10,), id="three are kept"),
         pytest.param((*LISTED, found(5)), {}, (5, 10), id="the oldest first"),
         pytest.param(
-            (*LISTED, found(5)), {"has_progressed": False, "restore": RestoreOrder(Source.STORAGE, 5, found(5).url)}, (10,), id="in use"
+            (*LISTED, found(5)),
+            {"has_progressed": False, "restore": RestoreOrder(Source.STORAGE, 5, found(5).url)},
+            (10,),
+            id="the restored checkpoint stays",
         ),
-        pytest.param((found(40), found(30, "torn"), *LISTED[2:]), {}, (30,), id="a damaged one"),
-        pytest.param((found(40), replace(found(30), manifest=False, problem=unfit("torn")), found(20)), {}, (30,), id="a torn write"),
+        pytest.param((found(40), found(30, "torn"), *LISTED[2:]), {}, (30,), id="a damaged checkpoint goes"),
+        pytest.param((found(40), replace(found(30), manifest=False, problem=unfit("torn")), found(20)), {}, (30,), id="a torn write goes"),
         pytest.param((replace(found(50), manifest=False), *LISTED[:3]), {}, (), id="a newer write may still go on"),
         pytest.param((*(replace(c, finite=False) for c in LISTED[:3]), found(10)), {}, (20,), id="a rollback would need the finite one"),
     ],
 )
-def test_pruning_after_the_newest_checkpoint_is_verified(listed: Any, facts: dict[str, Any], gone: tuple[int, ...]) -> None:
+def test_a_verified_checkpoint_prunes_those_that_are_no_longer_needed(listed: Any, facts: dict[str, Any], gone: tuple[int, ...]) -> None:
     before = trains(AT_40, **facts)
     actions = decide_group(before, pins(None, None, task_results=(CheckpointVerified(READ, None, 0.1, listed),)), NOW).actions
     assert [a.urls for a in actions if isinstance(a, PruneCheckpoints)] == ([tuple(found(step).url for step in gone)] if gone else [])
 
 
-LAST = replace(SAVE, last=True)
+LAST_SAVE = replace(SAVE, last=True)
 
 
 @pytest.mark.parametrize(
     ("facts", "seen", "actions", "expected"),
     [
-        pytest.param({}, {"tasks": frozenset({SAVE})}, (), "", id="one that ranks left behind is written"),
-        pytest.param({}, {}, (LAST,), "", id="the newest state"),
-        pytest.param({}, {"task_results": (CheckpointSaved(AT_40),)}, (READ,), "", id="it is read back"),
-        pytest.param({"checkpoints": (AT_40,)}, {"tasks": frozenset({READ})}, (), "", id="that takes a while"),
+        pytest.param({}, {"tasks": frozenset({SAVE})}, (), "", id="an earlier save is still running"),
+        pytest.param({}, {}, (LAST_SAVE,), "", id="the newest state is saved"),
+        pytest.param({}, {"task_results": (CheckpointSaved(AT_40),)}, (READ,), "", id="the last checkpoint is read back"),
+        pytest.param({"checkpoints": (AT_40,)}, {"tasks": frozenset({READ})}, (), "", id="the read-back is still running"),
         pytest.param(
-            {"checkpoints": (AT_40,)}, {"task_results": (CheckpointVerified(READ, None, 0.1),)}, None, "all 2 ranks exited", id="it holds"
+            {"checkpoints": (AT_40,)},
+            {"task_results": (CheckpointVerified(READ, None, 0.1),)},
+            None,
+            "all 2 ranks exited",
+            id="the last checkpoint is valid",
         ),
         pytest.param(
-            {"checkpoints": (AT_40,)}, {"task_results": (CheckpointVerified(READ, None, 0.1, EIGHT),)}, (OLD,), "", id="older ones go first"
+            {"checkpoints": (AT_40,)},
+            {"task_results": (CheckpointVerified(READ, None, 0.1, EIGHT_LISTED),)},
+            (PRUNE_OLD,),
+            "",
+            id="old checkpoints are pruned before the end",
         ),
         pytest.param(
-            {"checkpoints": (AT_40,)}, {"task_results": (CheckpointVerified(READ, "torn", 0.1),)}, None, "is damaged", id="it does not"
+            {"checkpoints": (AT_40,)},
+            {"task_results": (CheckpointVerified(READ, "torn", 0.1),)},
+            None,
+            "is damaged",
+            id="the last checkpoint is damaged",
         ),
-        pytest.param({}, {"task_results": (TaskFailed(SAVE, "full"),)}, (LAST,), "", id="a write before failed: it has its own try"),
-        pytest.param({}, {"task_results": (TaskFailed(LAST, "full"),)}, None, "could not be written: step 40: full", id="one try"),
-        pytest.param({}, {"task_results": (TaskFailed(LAST, "died", agent_died=True),)}, (LAST,), "", id="another try with the next agent"),
-        pytest.param({}, {"task_results": (TaskFailed(LAST, "died", agent_died=True),) * 3}, None, "step 40: died", id="agents keep dying"),
+        pytest.param({}, {"task_results": (TaskFailed(SAVE, "full"),)}, (LAST_SAVE,), "", id="the last save follows a failed earlier one"),
+        pytest.param(
+            {},
+            {"task_results": (TaskFailed(LAST_SAVE, "full"),)},
+            None,
+            "could not be written: step 40: full",
+            id="a failed last save is not retried",
+        ),
+        pytest.param(
+            {},
+            {"task_results": (TaskFailed(LAST_SAVE, "died", agent_died=True),)},
+            (LAST_SAVE,),
+            "",
+            id="the last save is retried if its agent died",
+        ),
+        pytest.param(
+            {}, {"task_results": (TaskFailed(LAST_SAVE, "died", agent_died=True),) * 3}, None, "step 40: died", id="agents keep dying"
+        ),
     ],
 )
 def test_a_finished_job_saves_and_verifies_its_last_state(facts: dict[str, Any], seen: dict[str, Any], actions: Any, expected: str) -> None:
@@ -265,9 +311,9 @@ def test_a_finished_job_saves_and_verifies_its_last_state(facts: dict[str, Any],
 
 def test_after_a_damaged_snapshot_the_step_before_is_saved_and_the_job_says_so() -> None:
     left = [status(n, own_snapshots=(held(n, 39), held(n, 40))) for n in range(2)]
-    damaged, at_39 = TaskFailed(LAST, "flipped", unusable=True), committed(39)
+    damaged, at_39 = TaskFailed(LAST_SAVE, "flipped", unusable=True), committed(39)
     first = decide_group(group(Saving(NOW - 10, SUCCESS)), look(*left, task_results=(damaged,)), NOW)
-    assert first.actions == (replace(LAST, step=39),)
+    assert first.actions == (replace(LAST_SAVE, step=39),)
     assert first.group.event_log.events[-1].message == "step 40: flipped. KeepStep saves an older step instead, if all ranks have one"
     end = decide_group(
         first.group, look(*left, task_results=(CheckpointSaved(at_39), CheckpointVerified(VerifyCheckpoint(at_39.url), None, 0.1))), NOW
@@ -297,5 +343,5 @@ def test_a_long_job_forgets_only_checkpoints_that_are_removed() -> None:
 
 @pytest.mark.parametrize(("failures", "events"), [(0, 1), (1, 0)])
 def test_a_missed_pin_does_not_hide_a_failed_write(failures: int, events: int) -> None:
-    after = decide_group(trains(state=replace(KEPT, failures=failures)), pins(30, 40), NOW).group
+    after = decide_group(trains(state=replace(READ_BACK_DONE, failures=failures)), pins(30, 40), NOW).group
     assert (len(after.event_log.events), after.checkpointing.missed) == (events, True)

@@ -501,9 +501,9 @@ class PreparedPosition(LoaderPosition):
         vars(loader).update(state_dict=self._read_state, load_state_dict=self._load_state)
 
     def is_between_epochs(self) -> bool:
-        lagging = self._find_lagging_state()
-        if lagging:
-            return bool(lagging.get("taken") == 0)
+        at_last_used = self._find_state_at_last_used()
+        if at_last_used:
+            return bool(at_last_used.get("taken") == 0)
         is_inside_epoch = self._replay.taken or self._has_native_state
         return self._is_last_batch or not is_inside_epoch
 
@@ -547,7 +547,7 @@ class PreparedPosition(LoaderPosition):
         return self._replay.state_dict(self._is_last_batch) | {"epoch": epoch}
 
     def _read_state(self) -> dict[str, Any]:
-        return dict(self._find_lagging_state() or self._read_current_state())
+        return dict(self._find_state_at_last_used() or self._read_current_state())
 
     def _load_state(self, state: dict[str, Any]) -> None:
         """Load a state of ours, or a native one. The next pass resumes from it."""

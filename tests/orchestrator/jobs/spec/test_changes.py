@@ -11,49 +11,52 @@ from orchestrator.jobs.spec.changes import with_changes
 from orchestrator.jobs.spec.errors import InvalidSpecError, section_model
 from orchestrator.jobs.spec.job_spec import JobSpec, split_secret_values
 
-BEFORE: dict[str, Any] = {
+ORIGINAL_FIELDS: dict[str, Any] = {
     "name": "a",
     "framework": "pytorch",
     "command": ["python", "train.py"],
-    "env": {"LR": "1e-3", "OLD": "x"},
+    "env": {"LR": "1e-3", "OLD": "unchanged"},
     "labels": {"team.sub": "vision"},
     "secrets": {"TOKEN": "hunter2"},
     "checkpoint": {"every_steps": 100, "keep_last": 5},
 }
+ANY_SECRET = "any value"  # the compared specs keep only the names of their secrets
 
 
-def after(**expected: Any) -> JobSpec:
-    return split_secret_values(JobSpec.model_validate({**BEFORE, **expected}))[0]
+def original_spec(**replaced_fields: Any) -> JobSpec:
+    spec, _ = split_secret_values(JobSpec.model_validate(ORIGINAL_FIELDS | replaced_fields))
+    return spec
 
 
-def changed(changes: dict[str, Any]) -> JobSpec:
-    return split_secret_values(with_changes(after(), changes))[0]
+def apply_changes(changes: dict[str, Any]) -> JobSpec:
+    spec, _ = split_secret_values(with_changes(original_spec(), changes))
+    return spec
 
 
 @pytest.mark.parametrize(
-    ("changes", "expected"),
+    ("changes", "replaced_fields"),
     [
         ({}, {}),
         ({"priority": 7}, {"priority": 7}),
-        ({"env.LR": "1e-4"}, {"env": {"LR": "1e-4", "OLD": "x"}}),
-        ({"env": {"LR": "1e-4"}}, {"env": {"LR": "1e-4", "OLD": "x"}}),
+        ({"env.LR": "1e-4"}, {"env": {"LR": "1e-4", "OLD": "unchanged"}}),
+        ({"env": {"LR": "1e-4"}}, {"env": {"LR": "1e-4", "OLD": "unchanged"}}),
         ({"env.OLD": None, "env.NEW": ""}, {"env": {"LR": "1e-3", "NEW": ""}}),
         ({"checkpoint.every_steps": None}, {"checkpoint": {"every_steps": None, "keep_last": 5}}),
         ({"checkpoint": {"every_steps": 7}}, {"checkpoint": {"every_steps": 7, "keep_last": 5}}),
         ({"labels.team.sub": "audio", "labels.a.b.c": "1"}, {"labels": {"team.sub": "audio", "a.b.c": "1"}}),
         ({"labels": {"team.sub": None}}, {"labels": {}}),
         ({"command": ["python", "other.py"]}, {"command": ["python", "other.py"]}),
-        ({"secrets.NEW": "abc"}, {"secrets": {"TOKEN": "x", "NEW": "x"}}),
+        ({"secrets.NEW": "abc"}, {"secrets": {"TOKEN": ANY_SECRET, "NEW": ANY_SECRET}}),
         ({"secrets.TOKEN": None}, {"secrets": {}}),
         ({"framework": "plain"}, {"framework": "plain"}),
     ],
 )
-def test_a_change_touches_what_it_names_only(changes: dict[str, Any], expected: dict[str, Any]) -> None:
-    assert changed(changes) == after(**expected)
+def test_a_change_touches_only_the_fields_that_it_names(changes: dict[str, Any], replaced_fields: dict[str, Any]) -> None:
+    assert apply_changes(changes) == original_spec(**replaced_fields)
 
 
 @pytest.mark.parametrize(
-    ("changes", "field", "says"),
+    ("changes", "field", "message_part"),
     [
         ({"checkpoint.every_step": 5}, "checkpoint.every_step", "unknown field; did you mean `every_steps`?"),
         ({"resources.nodes.x": 5}, "resources.nodes.x", "nodes is not a mapping"),
@@ -75,16 +78,16 @@ def test_a_change_touches_what_it_names_only(changes: dict[str, Any], expected: 
         ({"working_dir": "."}, "working_dir", "which uploads the folder"),
     ],
 )
-def test_a_bad_change_gets_the_same_error_as_a_new_spec(changes: dict[str, Any], field: str, says: str) -> None:
+def test_a_bad_change_gets_the_same_error_as_a_new_spec(changes: dict[str, Any], field: str, message_part: str) -> None:
     with pytest.raises(InvalidSpecError) as caught:
-        changed(changes)
+        apply_changes(changes)
     assert [problem.field for problem in caught.value.problems] == [field]
-    assert says in caught.value.problems[0].message
+    assert message_part in caught.value.problems[0].message
 
 
 def test_the_value_of_a_secret_is_in_no_error() -> None:
     with pytest.raises(InvalidSpecError) as caught:
-        changed({"secrets.NEW": ["hunter2"]})
+        apply_changes({"secrets.NEW": ["hunter2"]})
     assert "hunter2" not in str(caught.value)
 
 

@@ -59,13 +59,14 @@ from workers.policy.recovery.readiness import FREE_NODES_S, blame_storage
 
 FINE, AWAY, FULL, PROBING = StorageStatus(), StorageStatus("I/O error"), StorageStatus(None, "full"), StorageStatus(is_probing=True)
 DAY = 86_400.0
-LONG = StorageWait(NOW - FREE_NODES_S - 1, "I/O error")
+STEP_IN_MEMORY = 40
+LONG_OUTAGE = StorageWait(NOW - FREE_NODES_S - 1, "I/O error")
 SUSPEND, CANCEL = replace(END, save=True, will_resume=True), replace(END, save=True)
 REFUSED = (TaskFailed(SAVE[0], "full", storage_away=True),)
 
 
 def stopped(storage: StorageStatus = FINE, **changes: Any) -> GroupObservation:
-    return look(*(status(i, own_snapshots=(held(i, 40),), storage=storage, fenced_generation=NEXT) for i in (0, 1)), **changes)
+    return look(*(status(i, own_snapshots=(held(i, STEP_IN_MEMORY),), storage=storage, fenced_generation=NEXT) for i in (0, 1)), **changes)
 
 
 @pytest.mark.parametrize(
@@ -79,7 +80,9 @@ def stopped(storage: StorageStatus = FINE, **changes: Any) -> GroupObservation:
         (KILLED, AWAY, ["signal"], 1),
     ],
 )
-def test_the_probe_decides_whose_error_it_is(failed: RankReport, storage: StorageStatus, causes: list[str], charges: int) -> None:
+def test_an_exception_costs_no_restart_budget_if_the_probe_blames_storage(
+    failed: RankReport, storage: StorageStatus, causes: list[str], charges: int
+) -> None:
     after = decide_group(TRAINS, look(status(0, rank(0)), status(1, failed, storage=storage)), NOW).group
     assert ([incident.cause for incident in after.history.incidents], len(after.history.failures)) == (causes, charges)
     assert not any(map(gives_strike, after.history.incidents))
@@ -91,25 +94,37 @@ def test_only_unreadable_storage_explains_a_hang(storage: StorageStatus, is_excu
     assert (blame_storage(TRAINS, stopped(storage), NOW, hang) is not None) is is_excused
 
 
-STOPPING, WAITING = Stopping(NOW - DAY), Gathering(NOW - DAY, Need.STORAGE, storage_wait=LONG)
+STOPPING, WAITING_LONG = Stopping(NOW - DAY), Gathering(NOW - DAY, Need.STORAGE, storage_wait=LONG_OUTAGE)
+ALL_SAVED = {"checkpoints": (committed(STEP_IN_MEMORY),)}
+STEPS_UNSAVED = {"checkpoints": (committed(STEP_IN_MEMORY - 10),)}
 
 
 @pytest.mark.parametrize(
     ("state", "facts", "storage", "reason"),
     [
-        pytest.param(STOPPING, {}, AWAY, "WaitingForStorage", id="unreadable"),
-        pytest.param(Restoring(NOW - 1), {}, AWAY, "WaitingForStorage", id="found while restoring"),
-        pytest.param(Launching(NOW - DAY), {"generation": NEXT, "restore": MEMORY_40}, AWAY, "WaitingForStorage", id="found at the launch"),
-        pytest.param(Gathering(NOW - DAY, Need.LAUNCHERS), {}, AWAY, "WaitingForStorage", id="found by a new agent"),
-        pytest.param(STOPPING, {}, FULL, "Launching", id="full, and the script did not mind"),
-        pytest.param(replace(STOPPING, storage_wait=replace(LONG, needs_writes=True)), {}, FULL, "WaitingForStorage", id="it did"),
-        pytest.param(WAITING, {}, FINE, "Launching", id="back"),
-        pytest.param(WAITING, {"checkpoints": (committed(30),)}, AWAY, "WaitingForStorage", id="unsaved"),
-        pytest.param(WAITING, {"checkpoints": (committed(40),)}, AWAY, "StorageUnavailable", id="saved"),
-        pytest.param(STOPPING, {"checkpoints": (committed(40),)}, AWAY, "WaitingForStorage", id="saved, but the wait is short"),
+        pytest.param(STOPPING, {}, AWAY, "WaitingForStorage", id="outage found while stopping"),
+        pytest.param(Restoring(NOW - 1), {}, AWAY, "WaitingForStorage", id="outage found while restoring"),
+        pytest.param(
+            Launching(NOW - DAY), {"generation": NEXT, "restore": MEMORY_40}, AWAY, "WaitingForStorage", id="outage found at the launch"
+        ),
+        pytest.param(Gathering(NOW - DAY, Need.LAUNCHERS), {}, AWAY, "WaitingForStorage", id="outage found by a new agent"),
+        pytest.param(STOPPING, {}, FULL, "Launching", id="full storage that the script does not need"),
+        pytest.param(
+            replace(STOPPING, storage_wait=replace(LONG_OUTAGE, needs_writes=True)),
+            {},
+            FULL,
+            "WaitingForStorage",
+            id="full storage that made the script fail",
+        ),
+        pytest.param(WAITING_LONG, {}, FINE, "Launching", id="storage is back"),
+        pytest.param(WAITING_LONG, STEPS_UNSAVED, AWAY, "WaitingForStorage", id="a long wait goes on while steps are unsaved"),
+        pytest.param(WAITING_LONG, ALL_SAVED, AWAY, "StorageUnavailable", id="a long wait ends the attempt if all is saved"),
+        pytest.param(STOPPING, ALL_SAVED, AWAY, "WaitingForStorage", id="a short wait goes on even if all is saved"),
     ],
 )
-def test_a_restart_during_an_outage(state: State, facts: dict[str, Any], storage: StorageStatus, reason: str) -> None:
+def test_a_restart_waits_for_storage_until_it_is_back_or_the_nodes_can_be_freed(
+    state: State, facts: dict[str, Any], storage: StorageStatus, reason: str
+) -> None:
     decision = decide_group(group(state, recovery=recovery(), started_at=NOW - DAY, **facts), stopped(storage), NOW)
     assert (reason_of(decision), decision.group.history.failures) == (reason, ())
     assert describe_phase(decision.group)[1].startswith("waiting for storage: ") is (reason == "WaitingForStorage")
@@ -117,9 +132,12 @@ def test_a_restart_during_an_outage(state: State, facts: dict[str, Any], storage
 
 @pytest.mark.parametrize("has_copy", [True, False])
 def test_a_node_that_alone_lacks_the_storage_is_left_if_the_others_can_save(has_copy: bool) -> None:
-    copies = (SnapshotCopy(1, 40, False, 2),) if has_copy else ()
-    seen = look(status(0, own_snapshots=(held(0, 40),), copies=copies), status(1, own_snapshots=(held(1, 40),), storage=AWAY))
-    first = decide_group(group(WAITING, started_at=NOW - DAY), seen, NOW)
+    copies = (SnapshotCopy(1, STEP_IN_MEMORY, False, 2),) if has_copy else ()
+    seen = look(
+        status(0, own_snapshots=(held(0, STEP_IN_MEMORY),), copies=copies),
+        status(1, own_snapshots=(held(1, STEP_IN_MEMORY),), storage=AWAY),
+    )
+    first = decide_group(group(WAITING_LONG, started_at=NOW - DAY), seen, NOW)
     assert [action.absent for action in decide_group(first.group, seen, NOW).actions] == ([{1}] if has_copy else [])
 
 
@@ -140,7 +158,7 @@ def test_the_final_checkpoint_is_tried_until_a_cancel(ending: Ending, facts: dic
     last_try = decide_group(waits.group, stopped(end_request=CANCEL), NOW)
     assert last_try.actions == SAVE
     after = decide_group(last_try.group, stopped(end_request=CANCEL, task_results=REFUSED), NOW).group
-    assert (type(after.state), after.ending.outcome, after.ending.unsaved) == (Ended, cut_short, "step 40: full")
+    assert (type(after.state), after.ending.outcome, after.ending.unsaved) == (Ended, cut_short, f"step {STEP_IN_MEMORY}: full")
 
 
 @pytest.mark.parametrize(("end", "state"), [(None, Saving), (SUSPEND, Saving), (CANCEL, Ended)])
@@ -149,7 +167,7 @@ def test_a_group_stays_for_files_that_an_object_store_lacks(end: Any, state: typ
     assert type(decide_group(group(Saving(NOW - DAY, replace(SUCCESS, save=False))), seen, NOW).group.state) is state
 
 
-def test_pauses_grow_to_a_minute() -> None:
+def test_the_storage_backoff_grows_to_a_minute() -> None:
     assert [storage_backoff_s(waited_s) for waited_s in (0, 20, 100, DAY)] == [1, 5, 25, 60]
 
 
@@ -157,11 +175,11 @@ def test_pauses_grow_to_a_minute() -> None:
     ("every_steps", "facts", "asks"),
     [
         pytest.param(30, {}, True, id="step 30 is missing"),
-        pytest.param(30, {"restore": STORAGE_30}, False, id="it was restored"),
-        pytest.param(30, {"checkpoints": (committed(30),)}, False, id="it is stored"),
-        pytest.param(30, {"checkpointing": CheckpointState(asked=(GENERATION, 39))}, False, id="once for each restart"),
-        pytest.param(21, {}, False, id="the next one comes as soon"),
-        pytest.param(100, {}, False, id="none was due"),
+        pytest.param(30, {"restore": STORAGE_30}, False, id="step 30 was restored from storage"),
+        pytest.param(30, {"checkpoints": (committed(30),)}, False, id="step 30 is stored"),
+        pytest.param(30, {"checkpointing": CheckpointState(asked=(GENERATION, 39))}, False, id="already requested since the restart"),
+        pytest.param(21, {}, False, id="a periodic checkpoint comes as soon"),
+        pytest.param(100, {}, False, id="no checkpoint was due"),
     ],
 )
 def test_an_interrupted_checkpoint_is_made_up_for(every_steps: int, facts: dict[str, Any], asks: bool) -> None:
