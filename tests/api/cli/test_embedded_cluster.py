@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 from typer.testing import CliRunner
 
+from api import server_record
 from keepstep.cli.main import app
 from keepstep.client.errors import SettingsError
 from orchestrator import maintenance, saved_options
@@ -169,3 +170,15 @@ def test_the_address_stays_until_down_has_outwaited_other_machines(
     assert "until the ranks on other machines have ended" in CliRunner().invoke(app, ["down", "--state-dir", str(tmp_path)]).output
     assert load_server_settings(tmp_path).cluster_host is None
     assert saved_options.load_network(tmp_path) == saved_options.ClusterNetwork("t", 6379, "")
+
+
+def test_no_server_starts_while_down_ends_the_cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    was_locked = []
+
+    def end_cluster(settings: ServerSettings, **options: object) -> tuple[bool, list[object]]:
+        was_locked.append(server_record.is_lock_held(settings.state_dir))
+        return False, []
+
+    monkeypatch.setattr(maintenance, "end_cluster", end_cluster)
+    assert CliRunner().invoke(app, ["down", "--state-dir", str(tmp_path)]).exit_code == 0
+    assert was_locked == [True]

@@ -188,3 +188,20 @@ def test_a_bundle_stays_for_the_job_that_is_about_to_name_it(stored: StoredJobs,
     stored.run_retention(None)
     stored.server.submit(bundle=asked_for)
     assert stored.path(submitted).exists()
+
+
+def test_a_bundle_stays_for_a_new_job_even_if_storage_cannot_reset_its_age(stored: StoredJobs, monkeypatch: pytest.MonkeyPatch) -> None:
+    sha = stored.bundle(b"1", days_ago=2)
+    references = stored.server.control.store.references
+    list_needed = references.list_needed_bundles
+
+    def list_and_submit() -> set[str]:
+        needed = list_needed()
+        if not needed:
+            stored.server.submit(bundle=sha)
+            stored.age(sha, 2)
+        return needed
+
+    monkeypatch.setattr(references, "list_needed_bundles", list_and_submit)
+    stored.run_retention(None)
+    assert stored.path(sha).exists()

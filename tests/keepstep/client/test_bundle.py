@@ -113,6 +113,15 @@ def test_special_and_unreadable_files_are_named(tmp_path: Path) -> None:
         pack_folder(tmp_path)
 
 
+@pytest.mark.parametrize("later", ["x", "xxxxx"], ids=["shrinks", "grows"])
+def test_a_file_that_changes_while_it_is_packed_is_refused(tmp_path: Path, later: str) -> None:
+    fill(tmp_path, live="xxx")
+    survey = survey_folder(tmp_path)
+    fill(tmp_path, live=later)
+    with pytest.raises(BadInput, match="live changed while it was packed"):
+        pack_survey(survey)
+
+
 def test_a_folder_that_is_too_big_is_refused_with_its_largest_files(tmp_path: Path) -> None:
     fill(tmp_path, train_DOT_py="x")
     with (tmp_path / "checkpoint.bin").open("wb") as file:

@@ -115,3 +115,8 @@ def test_all_ranks_must_consent() -> None:
 
     assert allows_elastic([tree({"parts": {}, "elastic": True})])
     assert not allows_elastic([tree({"parts": {}, "elastic": True}), tree({"parts": {}})])
+
+
+def test_a_resize_inside_an_accumulation_window_is_refused() -> None:
+    with pytest.raises(StateError, match="middle of an accumulation window"):
+        adapt([saved({}, window={"gradients": {}, "unsynced": ["model"]})], 0, [])

@@ -56,6 +56,13 @@ def test_a_server_takes_the_lock_again_after_an_outage(url: str, engine: Engine)
             time.sleep(0.02)
 
 
+def test_a_stale_server_may_not_act(engine: Engine) -> None:
+    old, new = take_lease(engine, "here"), take_lease(engine, "here")
+    assert new.require() > old.fence
+    with pytest.raises(LeaseLost):
+        old.require()
+
+
 def test_a_stale_server_writes_nothing(engine: Engine) -> None:
     store, job = SqlStore(engine), new_job(1)
     store.add_job(job, submitted(job), None, "h")

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import signal
 import sqlite3
+import subprocess
+import sys
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from pathlib import Path
@@ -20,6 +23,41 @@ from orchestrator.errors import Unavailable
 from orchestrator.jobs.store.sql_store import SqlStore
 from tests.orchestrator.database.postgres import PostgresServer
 from tests.orchestrator.database.values import FENCE, full_step, new_job, submitted
+
+WRITER = """
+import itertools, sys
+from orchestrator.database.engine import open_engine
+from orchestrator.jobs.store.sql_store import SqlStore
+from tests.orchestrator.database.values import FENCE, full_step, new_job, submitted
+store = SqlStore(open_engine(sys.argv[1]))
+for number in itertools.count():
+    job = new_job(number)
+    store.add_job(job, submitted(job), f"key {number}", "h")
+    store.save_update(full_step(job), FENCE)
+    print(job.id, flush=True)
+"""
+
+
+@pytest.mark.slow
+def test_a_killed_writer_leaves_whole_decisions(url: str, store: SqlStore) -> None:
+    with subprocess.Popen([sys.executable, "-c", WRITER, url], stdout=subprocess.PIPE, text=True) as process:
+        assert process.stdout is not None
+        acknowledged = [process.stdout.readline().strip() for _ in range(5)]
+        process.kill()
+        acknowledged += process.stdout.read().split()
+    assert process.returncode == -signal.SIGKILL
+    jobs = {job.id: job for job in store.jobs(None, {}, 10_000, None)[0]}
+    assert set(acknowledged) <= set(jobs)
+    for job in jobs.values():
+        events = [event.reason for event in store.events(job.id, 9, None)[0]]
+        assert events == (["Queued"] if job.version == 1 else ["Queued", "RankKilled", "Recovering"])
+        assert len(store.attempts(job.id)) == job.version - 1
+    if url.startswith("sqlite"):
+        with sqlite3.connect(url.removeprefix("sqlite:///")) as connection:
+            assert connection.execute("PRAGMA integrity_check").fetchall() == [("ok",)]
+            assert connection.execute("PRAGMA foreign_key_check").fetchall() == []
+    fresh = new_job(30_000)
+    assert store.add_job(fresh, submitted(fresh), "key", "h")[1]
 
 
 @pytest.fixture
@@ -151,4 +189,27 @@ def test_an_upgrade_may_take_its_time(postgres: PostgresServer, monkeypatch: pyt
         connection.execute(slow)
     with pytest.raises(Unavailable, match="the server has not responded for"), write_transaction(engine) as connection:
         connection.execute(slow)
+    engine.dispose()
+
+
+@pytest.mark.slow
+def test_a_connection_cut_in_mid_transaction_is_unavailable_and_nothing_is_written(postgres: PostgresServer) -> None:
+    engine = open_engine(postgres.new_database())
+    upgrade_schema(engine)
+    store = SqlStore(engine)
+    job = new_job(1)
+    store.add_job(job, submitted(job), None, "h")
+
+    def write() -> None:
+        with write_transaction(engine) as connection:
+            connection.exec_driver_sql("UPDATE jobs SET version = 9")
+            postgres.stop()  # cuts every connection
+            connection.exec_driver_sql("SELECT 1")
+
+    try:
+        with pytest.raises(Unavailable):
+            write()
+    finally:
+        postgres.start()
+    assert store.job(job.id) == job
     engine.dispose()

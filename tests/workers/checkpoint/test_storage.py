@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import itertools
 import json
+import multiprocessing
 import os
 import resource
 import signal
+import sys
+import threading
 from pathlib import Path
 from typing import Any
 
@@ -172,6 +176,39 @@ def test_commit_refuses_an_incomplete_checkpoint(shm: Path, tmp_path: Path) -> N
     ]
 
 
+def save_until_killed(shm: Path, url: str, step: int, moment: int) -> None:
+    """Save, but die by SIGKILL at one moment. There is one before and one after each write and rename of a file."""
+    counter = itertools.count(1)
+
+    def count_moment(frame: object, event: str, function: Any) -> None:
+        if event in ("c_call", "c_return") and function.__qualname__ in ("FileIO.write", "replace") and next(counter) == moment:
+            os.kill(os.getpid(), signal.SIGKILL)
+
+    threading.setprofile(count_moment)
+    sys.setprofile(count_moment)
+    save(shm, url, step)
+
+
+@pytest.mark.exhaustive
+def test_a_save_that_is_killed_at_any_moment_counts_whole_or_not_at_all(shm: Path, tmp_path: Path) -> None:
+    steps_after_kills = set()
+    for moment in itertools.count(1):
+        memory, url = shm / str(moment), str(tmp_path / str(moment))
+        memory.mkdir()
+        previous = save(memory, url, 100)
+        saver = multiprocessing.get_context("fork").Process(target=save_until_killed, args=(memory, url, 200, moment))
+        saver.start()
+        saver.join()
+        newest = next(found for found in list_checkpoints(url) if found.problem is None)
+        check_staged(memory, newest.url, newest.step)
+        assert verify_checkpoint(previous) is None
+        if saver.exitcode != -signal.SIGKILL:
+            break
+        steps_after_kills.add(newest.step)
+    assert saver.exitcode == 0
+    assert steps_after_kills == {100, 200}
+
+
 def test_ranks_whose_shared_state_differs_are_never_committed(shm: Path, tmp_path: Path) -> None:
     folder, ranks = nodes(shm)[0]
     folder.mkdir()
@@ -180,6 +217,14 @@ def test_ranks_whose_shared_state_differs_are_never_committed(shm: Path, tmp_pat
         SnapshotWriter(folder, RankPosition(rank, WORLD, local, PER_NODE, 0), restored=0).write(100, state, {}, pin=True)
     with pytest.raises(StateError, match="ranks 0 and 1 differ"):
         write_share(folder, str(tmp_path), 100, 1, 0, 0, NODES, ranks)
+
+
+def test_nodes_whose_shared_state_differs_are_never_committed(shm: Path, tmp_path: Path) -> None:
+    for rank in range(2):
+        SnapshotWriter(shm, RankPosition(rank, 2, 0, 1, 0), 0).write(1, {"lr": rank}, {}, pin=True)
+    shares = [write_share(shm, str(tmp_path), 1, 1, 0, node, 2, [node]) for node in range(2)]
+    with pytest.raises(StateError, match="nodes 0 and 1 differ in a part that must be equal"):
+        commit_checkpoint(str(tmp_path), "job", 1, 0, 1, 2, shares, 0.0, 1.0)
 
 
 def test_an_earlier_commit_is_found_with_its_recorded_details(shm: Path, tmp_path: Path) -> None:

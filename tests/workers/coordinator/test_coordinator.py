@@ -117,6 +117,23 @@ def test_no_order_leaves_before_its_state_is_saved(tmp_path: Path, monkeypatch: 
     asyncio.run(run())
 
 
+def test_report_and_event_numbers_keep_rising_after_a_takeover(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The server ignores reports and events whose numbers it has seen."""
+
+    async def run() -> None:
+        async with coordinated(led_spec(tmp_path), monkeypatch) as group:
+            await trains(group)
+            before, next_seq = await group.coordinator.report(), group.coordinator.group.event_log.next_seq
+            group.kill()
+            group.lead()
+            await trains(group)
+            after = await group.coordinator.report()
+            assert after.version > before.version
+            assert after.events[-1].seq > next_seq
+
+    asyncio.run(run())
+
+
 def test_a_late_write_of_a_dead_coordinator_changes_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def run() -> None:
         async with coordinated(led_spec(tmp_path), monkeypatch) as group:

@@ -80,6 +80,15 @@ def reap(*pids: int) -> dict[int, int]:
     return {pid: os.WTERMSIG(os.waitpid(pid, 0)[1]) for pid in pids}
 
 
+def test_a_process_that_survives_sigkill_is_reported(job: str, start: Start) -> None:
+    """Otherwise its job would start again beside it."""
+    pid = start(f"{job}.1.0")
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(processes.os, "kill", lambda *_: None)
+        left = end_group(f"{job}.1", wait_s=0.02)
+    assert left == [pid]
+
+
 def test_a_prefix_of_the_name_is_another_group(job: str, start: Start) -> None:
     tenth, first = start(f"{job}.10.0"), start(f"{job}.1.0")
     eleventh_node = start(f"{job}.1.10")

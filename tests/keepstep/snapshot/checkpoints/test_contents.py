@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
+import json
 import threading
+import zlib
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 import pytest
+import xxhash
 
 import keepstep
 from keepstep.protocol.rank_config import RankPosition
-from keepstep.snapshot.checkpoint_format import IncompatibleCheckpoint, parse_manifest
+from keepstep.snapshot.checkpoint_format import FileEntry, IncompatibleCheckpoint, parse_index, parse_manifest
 from keepstep.snapshot.checkpoints.contents import CheckpointContents, FileExtent
 from keepstep.snapshot.layout import BLOCK
 from keepstep.snapshot.slots import SectionKind, list_snapshots
@@ -92,6 +96,28 @@ def test_only_the_first_nodes_write_shared_arrays(shm: Path, tmp_path: Path, mon
         with pytest.raises(StateError, match=words):
             commit_checkpoint(str(tmp_path), "job", 1, 0, 1, 3, [*shares[:2], replace(shares[2], **wrong)], 0.0, 1.0)
     np.testing.assert_equal(keepstep.load(commit_checkpoint(str(tmp_path), "job", 1, 0, 1, 3, shares, 0.0, 1.0).url).read(), model)
+
+
+def pack_index(**changes: Any) -> bytes:
+    return zlib.compress(json.dumps({"arrays": {}, "tree": None, "files": []} | changes).encode())
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        pytest.param(b"{}", id="not compressed"),
+        pytest.param(zlib.compress(b"[" * 100_000), id="nested without end"),
+        pytest.param(pack_index(arrays={"a": [90, 11]}), id="an array in the index"),
+        pytest.param(pack_index(arrays={"a": [-1, 1]}), id="an array before the file"),
+        pytest.param(pack_index(arrays={"a": [0.5, 1]}), id="half a byte"),
+        pytest.param(pack_index(tree=[]), id="a list for a tree"),
+    ],
+)
+def test_a_forged_index_is_refused(text: bytes) -> None:
+    index = bytes(8) + text
+    file = FileEntry("rank-0.safetensors", 100 + len(index), "", 0, len(index), xxhash.xxh3_64_hexdigest(index))
+    with pytest.raises(StateError, match="cannot read the index of rank-0"):
+        parse_index(file, index)
 
 
 def test_an_older_format_is_incompatible_and_not_damaged() -> None:

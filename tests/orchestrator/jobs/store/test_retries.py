@@ -8,7 +8,7 @@ from threading import Barrier
 
 import pytest
 
-from orchestrator.errors import KeyReusedError
+from orchestrator.errors import KeyReusedError, SourceDeletedError
 from orchestrator.jobs.model.actions import JobUpdate
 from orchestrator.jobs.model.entities import Job
 from orchestrator.jobs.model.states import JobState
@@ -61,3 +61,16 @@ def test_twenty_retries_at_once_are_one(store: SqlStore) -> None:
         answers = list(pool.map(ask, range(20)))
     assert sum(created for _, created in answers) == 1
     assert len({job.id for job, _ in answers}) == 1
+
+
+def test_a_job_stays_until_its_retry_has_a_checkpoint(store: SqlStore) -> None:
+    parent = parent_in(store)
+    child, _ = add(store, retry_of(parent, 2))
+    assert [dependent.id for dependent in store.begin_delete(parent.id, T0)] == [child.id]
+    assert store.job(parent.id) == parent
+    store.save_update(JobUpdate(replace(child, checkpoint_step=60), None), FENCE)
+    assert store.begin_delete(parent.id, T0) == []
+    with pytest.raises(SourceDeletedError, match=parent.id):
+        add(store, retry_of(parent, 3))
+    store.delete_job(parent.id)
+    assert store.job(child.id) is not None
