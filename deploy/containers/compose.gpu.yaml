@@ -1,7 +1,7 @@
 # For a machine with NVIDIA GPUs, on top of compose.yaml. README.md explains the numbers.
 services:
   keepstep:
-    image: keepstep-gpu:0.3.0
+    image: keepstep-gpu:0.4.0
     build: {target: gpu}
     command: [sh, /opt/keepstep/up.sh, --nodes, "1", --gpus-per-node, "${GPUS:?set GPUS to the number of GPUs}"]
     deploy:

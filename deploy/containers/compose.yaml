@@ -1,6 +1,6 @@
 services:
   keepstep:
-    image: keepstep-worker:0.3.0
+    image: keepstep-worker:0.4.0
     build:
       context: ../..
       dockerfile: deploy/containers/Dockerfile
