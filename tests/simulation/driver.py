@@ -74,7 +74,7 @@ def _empty_database() -> Engine:
 
 
 class Run:
-    """Everything of one seed. A new run takes the database from the one before."""
+    """A simulated cluster with two real servers, driven by one seed. A new run takes the database from the one before."""
 
     def __init__(self, seed: int, nodes: int | None = None, cuts_off: bool = False) -> None:
         self.rules = SchedulerConfig("least_run_time" if seed % 4 == 2 else "fifo")
@@ -158,15 +158,15 @@ class Run:
             moment_s = min(max(1, (self.clock.at - changed_at) // 3 - 2), LONGEST_STRIDE_S)
             self.clock.at = min(end, self.clock.at + max(stride_s, moment_s))
             self.cluster.advance(moment_s)
-            self.turn(asleep=1)
-            self.check_now()
+            self.run_server_passes(asleep=1)
+            self.check_invariants()
             if until():
                 return True
             before, phases = phases, [(key, group.report.generation, group.report.phase) for key, group in self.cluster.groups.items()]
             changed_at = changed_at if phases == before else self.clock.at
         return False
 
-    def whole(self) -> None:
+    def run_random_faults(self) -> None:
         """Faults for a while, then calm until everything has ended; raises Violation."""
         if self.dice.seed % 7 == 6:
             self.cluster.flaws[self.cluster.node_ids[0]] = "crash" if self.dice.seed % 4 else "slow"
@@ -189,8 +189,8 @@ class Run:
                 self._accident()
             self._trouble()
             self._slow_storage()
-            self.turn()
-            self.check_now()
+            self.run_server_passes()
+            self.check_invariants()
             if self.troubles.fault(0.03):
                 self._linger()
         self._calm()
@@ -241,8 +241,8 @@ class Run:
         while self.clock.at < end:
             self.clock.at += LONGEST_STRIDE_S
             self.cluster.advance(LONGEST_STRIDE_S / 2)
-            self.turn(asleep=1)
-            self.check_now()
+            self.run_server_passes(asleep=1)
+            self.check_invariants()
         self.dice.faults = True
 
     def _slow_storage(self) -> None:
@@ -433,7 +433,7 @@ class Run:
             if self.dice.fault(0.15):
                 asleep = self.serving if self.dice.fault(0.5) else None
                 self.clock.at += self.dice.between(2.5, 4)
-                self.turn(asleep)
+                self.run_server_passes(asleep)
             if self.jobs and self.dice.fault(0.06):
                 self._cancel(self.dice.random.choice(self.jobs))
             if self.jobs and self.dice.fault(0.1):
@@ -441,7 +441,7 @@ class Run:
         finally:
             self.nested = False
 
-    def turn(self, asleep: int | None = None) -> None:
+    def run_server_passes(self, asleep: int | None = None) -> None:
         """Each server makes a pass, unless it sleeps. A sleeping server may lose its lock, so the other one can start."""
         for which in self.dice.random.sample((0, 1), 2):
             if which == asleep:
@@ -477,7 +477,7 @@ class Run:
 
     # checks
 
-    def check_now(self) -> None:
+    def check_invariants(self) -> None:
         if self.cluster.violations:
             raise Violation(self.cluster.violations[0])
         for (job_id, _), group in self.cluster.groups.items() if self.cluster.labels else ():
@@ -530,7 +530,7 @@ class Run:
         self.clock.at += SEARCH_INTERVAL_S
         for _ in range(10 * bool(self.cluster.leftovers.folders)):
             self.clock.at += 2
-            self.turn()
+            self.run_server_passes()
         if self.cluster.leftovers.folders:
             raise Violation(f"no snapshot outlives its job: {[agent.spec.key for agent in self.cluster.leftovers.folders]}")
 

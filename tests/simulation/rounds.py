@@ -22,7 +22,7 @@ ROUNDS = 30  # a run lasts about this many
 
 
 @dataclass(frozen=True)
-class Weather:
+class RoundsConfig:
     """Times are seconds, and the longest that a thing takes."""
 
     nodes: int = 2
@@ -40,7 +40,7 @@ class Weather:
     damage: bool = False  # is the reason of the failures
 
     @classmethod
-    def of(cls, dice: random.Random) -> Weather:
+    def of(cls, dice: random.Random) -> RoundsConfig:
         pick, drift = dice.choice, dice.random() < 0.1
         return cls(
             pick((1, 2, 3, 4)), pick((1, 2)), pick((0.05, 0.3, 2, 30)), pick((0.001, 0.05, 0.5)), pick((0.01, 0.5, 2)), pick((1, 1, 2, 7)),
@@ -73,11 +73,11 @@ class Node:
     oldest: int = 0
 
 
-class World:
-    def __init__(self, seed: int, weather: Weather | None = None) -> None:
+class RoundsSimulation:
+    def __init__(self, seed: int, config: RoundsConfig | None = None) -> None:
         self.dice = random.Random(seed)
-        self.weather = weather = weather or Weather.of(self.dice)
-        self.nodes = [Node([Rank() for _ in range(weather.ranks_per_node)]) for _ in range(weather.nodes)]
+        self.config = config = config or RoundsConfig.of(self.dice)
+        self.nodes = [Node([Rank() for _ in range(config.ranks_per_node)]) for _ in range(config.nodes)]
         self.ranks = [rank for node in self.nodes for rank in node.ranks]
         self.now, self.generation = 0.0, -1
         self.safe: list[tuple[float, int]] = []  # (time, step)
@@ -86,9 +86,9 @@ class World:
         self._order = itertools.count()
 
     def run(self) -> None:
-        length_s = ROUNDS * self.weather.round_s
+        length_s = ROUNDS * self.config.round_s
         self._start(0)
-        for at in sorted(self.dice.uniform(0, length_s) for _ in range(self.weather.kills)):
+        for at in sorted(self.dice.uniform(0, length_s) for _ in range(self.config.kills)):
             self._run_until(at)
             self._kill()
         self._run_until(length_s)
@@ -96,7 +96,7 @@ class World:
             known, limit = len(self.safe), self.now + 10 * length_s
             while len(self.safe) == known:
                 assert self.now < limit, f"the safe step stays at {self.root.request.verdict.safe}"
-                self._run_until(self.now + self.weather.round_s)
+                self._run_until(self.now + self.config.round_s)
 
     def _run_until(self, end: float) -> None:
         while self._events and self._events[0][0] <= end:
@@ -146,27 +146,27 @@ class World:
     # ranks
 
     def _train(self, node: Node, rank: Rank) -> None:
-        self._within(self.weather.step_s * rank.slowness, partial(self._finish_step, node, rank), least=0.95)
+        self._within(self.config.step_s * rank.slowness, partial(self._finish_step, node, rank), least=0.95)
 
     def _finish_step(self, node: Node, rank: Rank) -> None:
         rank.step += 1
         self._snapshot(node, rank, patience=50)
 
     def _snapshot(self, node: Node, rank: Rank, patience: int) -> None:
-        weather, verdict = self.weather, node.verdict
-        asked = bool(weather.pin_every) and rank.step % weather.pin_every == 0
+        config, verdict = self.config, node.verdict
+        asked = bool(config.pin_every) and rank.step % config.pin_every == 0
         pin = asked and not any(header.complete and header.pinned for header in rank.slots)
-        due = asked or (not weather.drift and slot_rule.is_behind(verdict, rank.step, weather.every))
+        due = asked or (not config.drift and slot_rule.is_behind(verdict, rank.step, config.every))
         if pin or (due and slot_rule.wants_snapshot(rank.slots, verdict, rank.step)):
-            index = slot_rule.choose_slot(rank.slots, verdict, weather.limit, urgent=pin)
+            index = slot_rule.choose_slot(rank.slots, verdict, config.limit, urgent=pin)
             if index is not None:
-                self._within(weather.step_s / 4, partial(self._write, node, rank, index, rank.step, pin))  # its verdict may be old by then
+                self._within(config.step_s / 4, partial(self._write, node, rank, index, rank.step, pin))  # its verdict may be old by then
             elif pin and patience:
-                assert weather.limit < SLOTS, "a checkpoint waits although there is room"
-                self._within(weather.latency_s, partial(self._snapshot, node, rank, patience - 1), least=1)
+                assert config.limit < SLOTS, "a checkpoint waits although there is room"
+                self._within(config.latency_s, partial(self._snapshot, node, rank, patience - 1), least=1)
                 return
         self._arrived += 1
-        if weather.drift:
+        if config.drift:
             self._train(node, rank)
         elif self._arrived % len(self.ranks) == 0:
             for each in self.nodes:
@@ -179,13 +179,13 @@ class World:
         self._check()
 
         def finish() -> None:
-            rank.slots[index] = replace(header, state=INVALID if self.dice.random() < self.weather.drops else COMPLETE, pinned=pin)
+            rank.slots[index] = replace(header, state=INVALID if self.dice.random() < self.config.drops else COMPLETE, pinned=pin)
             if pin and step not in self._checkpoints:
                 self._checkpoints.add(step)
-                self._within(self.weather.step_s * 4, partial(self._unpin, step))
+                self._within(self.config.step_s * 4, partial(self._unpin, step))
             self._answer_if_ready(node)
 
-        self._within(self.weather.step_s / 2, finish)
+        self._within(self.config.step_s / 2, finish)
 
     def _unpin(self, step: int) -> None:
         """Like the coordinator, also release the pins that only some ranks have."""
@@ -199,7 +199,7 @@ class World:
     def _send(self) -> None:
         self._answers: list[RoundResponse] = []
         for node in self.nodes:
-            self._within(self.weather.latency_s, partial(self._follow, node, self.root.request))
+            self._within(self.config.latency_s, partial(self._follow, node, self.root.request))
 
     def _follow(self, node: Node, call: RoundRequest) -> None:
         node.oldest = oldest_usable_step(node.verdict if call.number > 1 else None, call.verdict, max(rank.step for rank in node.ranks))
@@ -210,14 +210,14 @@ class World:
             self._check()
         elif node.protection is None or node.protection.problem:
             node.protection = RoundResponse(waiting=True)
-            self._within(self.weather.parity_s, partial(self._protect, node, call.verdict.agreed))
+            self._within(self.config.parity_s, partial(self._protect, node, call.verdict.agreed))
         self._answer_if_ready(node)
 
     def _protect(self, node: Node, step: int) -> None:
         assert step in self._common() or step < node.verdict.agreed, "a step was overwritten during its round"
-        failed = self.dice.random() < self.weather.failures
+        failed = self.dice.random() < self.config.failures
         node.parity |= set() if failed else {step}
-        node.protection = RoundResponse(problem="why" if failed else None, damaged=failed and self.weather.damage)
+        node.protection = RoundResponse(problem="why" if failed else None, damaged=failed and self.config.damage)
         self._answer_if_ready(node)
 
     def _answer_if_ready(self, node: Node) -> None:
@@ -226,7 +226,7 @@ class World:
             answer = node.protection if node.call.attempt else collect_steps(slots, node.call.verdict, node.oldest)
             if answer is not None and not answer.waiting:
                 node.call, answer = None, replace(answer, progress=max(rank.step for rank in node.ranks))
-                self._within(self.weather.latency_s, partial(self._hear, answer))
+                self._within(self.config.latency_s, partial(self._hear, answer))
 
     def _hear(self, answer: RoundResponse) -> None:
         self._answers.append(answer)
@@ -237,6 +237,6 @@ class World:
             assert call.verdict.next >= before.next
             if call.verdict.safe > before.safe:
                 self.safe.append((self.now, call.verdict.safe))
-                self.needs_parity = self.root.problem is None and self.weather.limit == SLOTS
-            assert not call.protected or call.protected in self._protected() or self.weather.limit < SLOTS, "the user gets a wrong step"
+                self.needs_parity = self.root.problem is None and self.config.limit == SLOTS
+            assert not call.protected or call.protected in self._protected() or self.config.limit < SLOTS, "the user gets a wrong step"
             self._send()

@@ -15,7 +15,7 @@ from tests.simulation.step_logs import Start
 from workers.contract.messages import Incident
 
 
-def calm_run(nodes: int = 4, seed: int = 1) -> Run:
+def fault_free_run(nodes: int = 4, seed: int = 1) -> Run:
     run = Run(seed, nodes, cuts_off=True)
     run.dice.faults = False
     return run
@@ -23,7 +23,7 @@ def calm_run(nodes: int = 4, seed: int = 1) -> Run:
 
 @pytest.fixture
 def run(request: pytest.FixtureRequest) -> Run:
-    return calm_run(getattr(request, "param", 4))
+    return fault_free_run(getattr(request, "param", 4))
 
 
 def with_nodes(count: int) -> pytest.MarkDecorator:
@@ -33,7 +33,7 @@ def with_nodes(count: int) -> pytest.MarkDecorator:
 # what happens
 
 
-def until(run: Run, holds: Callable[[], object], within_s: float = 300) -> None:
+def wait_until(run: Run, holds: Callable[[], object], within_s: float = 300) -> None:
     if not run.wait(within_s, holds):
         raise TimeoutError([f"{each.state}/{each.reason}: {each.message}" for each in map(run.job, run.jobs)])
 
@@ -45,34 +45,34 @@ def submit(
     run.submit({"name": f"job {len(run.jobs)}", "priority": priority, "preemptible": preemptible, "project": project} | spec)
 
 
-def training(run: Run, script: str = "replicated", **resources: Any) -> SimGroup:
+def start_training(run: Run, script: str = "replicated", **resources: Any) -> SimGroup:
     """Submit a job, and return when it has one checkpoint and some steps beyond."""
     submit(run, script, **resources)
     run.wait(300, lambda: best_step(run, -1) > CHECKPOINT_EVERY, stride_s=3)
-    until(run, lambda: (job(run, -1).step or 0) > CHECKPOINT_EVERY + 10)
+    wait_until(run, lambda: (job(run, -1).step or 0) > CHECKPOINT_EVERY + 10)
     return run.cluster.groups[run.jobs[-1], 1]
 
 
 def recovers(run: Run, number: int = 0, within_s: float = 300) -> bool:
     """Return whether the job starts its ranks again in time, and makes a step that it has never made before."""
-    known = len(starts(run, number))
+    known = len(rank_starts(run, number))
 
     def has_new_step() -> bool:
-        *earlier, newest = starts(run, number)
+        *earlier, newest = rank_starts(run, number)
         is_further = len(earlier) >= known and newest.reached > max(start.reached for start in earlier)
         return is_further and job(run, number).state is JobState.RUNNING
 
     return run.wait(within_s, has_new_step)
 
 
-def trains_again(run: Run, number: int = 0, within_s: float = 300) -> None:
+def wait_for_recovery(run: Run, number: int = 0, within_s: float = 300) -> None:
     if not recovers(run, number, within_s):
         raise TimeoutError(job(run, number).message)
 
 
 def suspend(run: Run, within_s: float = 300) -> None:
     run.service.suspend(run.jobs[0])
-    until(run, lambda: job(run).state is JobState.SUSPENDED, within_s)
+    wait_until(run, lambda: job(run).state is JobState.SUSPENDED, within_s)
 
 
 # what a user sees
@@ -86,7 +86,7 @@ def incidents(run: Run, number: int = 0) -> list[Incident]:
     return run.store.incidents(run.jobs[number], 1000, None)[0]
 
 
-def messages(run: Run, number: int, reason: str) -> list[str]:
+def event_messages(run: Run, number: int, reason: str) -> list[str]:
     return [event.message for event in run.store.events(run.jobs[number], 1000, None)[0] if event.reason == reason]
 
 
@@ -98,13 +98,13 @@ def held_nodes(run: Run, number: int = 0) -> list[str]:
 # what really happened
 
 
-def starts(run: Run, number: int = 0) -> list[Start]:
+def rank_starts(run: Run, number: int = 0) -> list[Start]:
     return run.cluster.storage.logs.starts(run.jobs[number])
 
 
-def lineup(run: Run, number: int = 0) -> list[str]:
+def active_node_ids(run: Run, number: int = 0) -> list[str]:
     """Return the nodes on which the job's ranks have started last."""
-    return sorted(node for start in starts(run, number)[-1:] for node in start.nodes)
+    return sorted(node for start in rank_starts(run, number)[-1:] for node in start.nodes)
 
 
 def best_step(run: Run, number: int = 0) -> int:

@@ -19,7 +19,7 @@ from orchestrator.nodes.model.node import NodeSelector
 from tests.simulation.checks import Violation
 from tests.simulation.driver import Run
 from tests.simulation.group import SLOW_FENCE_S
-from tests.simulation.scenarios import calm_run, job, training, trains_again, until
+from tests.simulation.scenarios import fault_free_run, job, start_training, wait_for_recovery, wait_until
 from workers.policy import active_nodes, lost_nodes
 
 SEEDS = 60
@@ -49,8 +49,8 @@ def a_node_that_is_cut_off_is_dead(patch: pytest.MonkeyPatch) -> None:
     patch.setitem(OVER_AFTER_S, AbsenceKind.NODE, 0.0)
 
 
-def a_clock_tells_for_how_long(patch: pytest.MonkeyPatch) -> None:
-    """That of the server that looks, beside what another one has saved."""
+def absence_is_timed_by_the_wall_clock(patch: pytest.MonkeyPatch) -> None:
+    """Compare this server's clock with a time that another server may have saved."""
 
     def is_over(d: JobDecision, view: GroupView) -> bool:
         since = d.job.unreachable_since or d.attempt.ended_at or d.now
@@ -96,7 +96,7 @@ def a_fifth_of_a_second_is_billed_twice(patch: pytest.MonkeyPatch) -> None:
 
 
 def random_faults(seed: int) -> None:
-    Run(seed).whole()
+    Run(seed).run_random_faults()
 
 
 def lose_the_only_node(seed: int) -> None:
@@ -107,46 +107,46 @@ def lose_the_only_node(seed: int) -> None:
             clock.skew += 30.0
         return job(run).attempt == 2
 
-    run = calm_run(2, seed)
-    training(run, nodes=1)
+    run = fault_free_run(2, seed)
+    start_training(run, nodes=1)
     run.cluster.down.add("node0")
-    until(run, relaunched)
+    wait_until(run, relaunched)
 
 
 def cut_off_a_node(seed: int) -> None:
     """Its ranks run on for a while, and a spare is ready."""
-    run = calm_run(3, seed)
-    training(run, nodes=2, spare_nodes=1).agents[1].network_s = SLOW_FENCE_S
+    run = fault_free_run(3, seed)
+    start_training(run, nodes=2, spare_nodes=1).agents[1].network_s = SLOW_FENCE_S
     run.wait(1)
     run.cluster.down.add("node1")
-    trains_again(run)
+    wait_for_recovery(run)
 
 
 def drain_a_node_that_the_script_needs(seed: int) -> None:
-    run = calm_run(2, seed)
-    training(run, nodes=2, min_nodes=1)
+    run = fault_free_run(2, seed)
+    start_training(run, nodes=2, min_nodes=1)
     run.cluster.draining.add("node1")
     run.wait(60)
 
 
 def flip_a_bit(seed: int) -> None:
-    run = calm_run(2, seed)
-    training(run, nodes=2).bit_flips(1)
+    run = fault_free_run(2, seed)
+    start_training(run, nodes=2).bit_flips(1)
     run.wait(60)
 
 
 def save_nan(seed: int) -> None:
-    run = calm_run(1, seed)
-    group = training(run)
+    run = fault_free_run(1, seed)
+    group = start_training(run)
     group.reports_nan = False
     group.gets_nan()
     run.wait(600)
 
 
 def mix_gpu_types(seed: int) -> None:
-    run = calm_run(2, seed)
+    run = fault_free_run(2, seed)
     run.cluster.labels = {"node0": {"gpu_type": "H100"}, "node1": {"gpu_type": "A100"}}
-    training(run, spare_nodes=1, gpus_per_node=1)
+    start_training(run, spare_nodes=1, gpus_per_node=1)
 
 
 TWO_COPIES = "one live group|nothing is left behind|a suspended job has no group"
@@ -159,7 +159,7 @@ MUTANTS: dict[Patch, tuple[Callable[[int], None], str]] = {
     every_job_may_shrink: (drain_a_node_that_the_script_needs, "shrinks only as far as allowed"),
     a_fifth_of_a_second_is_billed_twice: (random_faults, "buckets add up to the held time"),
     a_node_that_is_cut_off_is_dead: (lose_the_only_node, TWO_COPIES),
-    a_clock_tells_for_how_long: (lose_the_only_node, TWO_COPIES),
+    absence_is_timed_by_the_wall_clock: (lose_the_only_node, TWO_COPIES),
     replicas_are_not_compared: (flip_a_bit, "never mixes replicas"),
     retention_ignores_nan: (save_nan, "the last good state"),
     a_spare_has_any_type: (mix_gpu_types, "one GPU type at a time"),

@@ -12,7 +12,7 @@ import pytest
 from keepstep.protocol.node_files import RoundVerdict
 from keepstep.snapshot.slots import COMPLETE, NOTHING
 from keepstep.snapshot.writing import slot_rule
-from tests.simulation.rounds import Weather, World
+from tests.simulation.rounds import RoundsConfig, RoundsSimulation
 from workers.replication import round_rules
 from workers.replication.round_rules import (
     RETRY_S,
@@ -36,20 +36,20 @@ def test_a_common_step_always_exists_and_advances(request: pytest.FixtureRequest
     one, many = request.config.getoption("--sim-seed"), request.config.getoption("--sim-seeds")
     for seed in range(max(FEWEST_SEEDS, many)) if one is None else [one]:
         try:
-            (world := World(seed)).run()
+            (simulation := RoundsSimulation(seed)).run()
         except AssertionError as error:
-            pytest.fail(f"seed {seed}, {world.weather}: {error}")
+            pytest.fail(f"seed {seed}, {simulation.config}: {error}")
 
 
 @pytest.mark.parametrize("every", [1, 7])
 @pytest.mark.parametrize("pin_every", [0, 14])
 def test_with_long_steps_every_snapshot_becomes_safe(every: int, pin_every: int) -> None:
-    (world := World(0, Weather(nodes=4, ranks_per_node=2, every=every, pin_every=pin_every))).run()
-    assert {later - earlier for (_, earlier), (_, later) in pairwise(world.safe)} == {every}
+    (simulation := RoundsSimulation(0, RoundsConfig(nodes=4, ranks_per_node=2, every=every, pin_every=pin_every))).run()
+    assert {later - earlier for (_, earlier), (_, later) in pairwise(simulation.safe)} == {every}
 
 
 def test_steps_far_shorter_than_the_latency_still_become_safe() -> None:
-    World(0, Weather(nodes=3, step_s=0.01, latency_s=0.2, parity_s=0.01)).run()
+    RoundsSimulation(0, RoundsConfig(nodes=3, step_s=0.01, latency_s=0.2, parity_s=0.01)).run()
 
 
 def _never_waits(patch: pytest.MonkeyPatch) -> None:
@@ -77,19 +77,21 @@ def _has_no_margin(patch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("mutate", "weather", "found"),
+    ("mutate", "config", "found"),
     [
-        (_never_waits, Weather(parity_s=5), "overwritten during its round|no step in common"),
-        (_overwrites_the_safe_step, Weather(drops=0.2), "no step in common|no common step has parity"),
-        (_releases_before_parity, Weather(parity_s=5), "no common step has parity"),
-        (_drops_parity_early, Weather(), "no common step has parity"),
-        (_has_no_margin, Weather(nodes=6, step_s=0.03, latency_s=0.3, parity_s=0.01), "the safe step stays"),
+        (_never_waits, RoundsConfig(parity_s=5), "overwritten during its round|no step in common"),
+        (_overwrites_the_safe_step, RoundsConfig(drops=0.2), "no step in common|no common step has parity"),
+        (_releases_before_parity, RoundsConfig(parity_s=5), "no common step has parity"),
+        (_drops_parity_early, RoundsConfig(), "no common step has parity"),
+        (_has_no_margin, RoundsConfig(nodes=6, step_s=0.03, latency_s=0.3, parity_s=0.01), "the safe step stays"),
     ],
 )
-def test_the_simulation_catches(mutate: Callable[[Any], None], weather: Weather, found: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_simulation_catches_a_broken_rule(
+    mutate: Callable[[Any], None], config: RoundsConfig, found: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     mutate(monkeypatch)
     with pytest.raises(AssertionError, match=found):
-        World(0, weather).run()
+        RoundsSimulation(0, config).run()
 
 
 def test_stalled_parity_is_given_up_and_tried_again_later() -> None:

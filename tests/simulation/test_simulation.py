@@ -21,8 +21,8 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
         metafunc.parametrize("seed", [*range(many), *more] if one is None else [one])
 
 
-def test_everything_holds(seed: int, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_all_invariants_hold_under_random_faults(seed: int, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch) -> None:
     caplog.set_level(logging.ERROR)  # calls are lost on purpose, so skip their warnings
     if seed % 8 < 4:  # it costs a quarter of a run
         check_shortcuts(monkeypatch)
-    Run(seed).whole()
+    Run(seed).run_random_faults()

@@ -14,7 +14,7 @@ from orchestrator.costs.rules.totals import FAILURES
 from orchestrator.costs.service import CostService, JobLedger
 from orchestrator.jobs.model.states import JobState
 from tests.simulation.driver import Run
-from tests.simulation.scenarios import held_nodes, incidents, submit, training, trains_again, until
+from tests.simulation.scenarios import held_nodes, incidents, start_training, submit, wait_for_recovery, wait_until
 from tests.simulation.scenarios import run as run  # a fixture
 from workers.contract.health import RECORDED_DRILL, GpuUsage, HealthReport, Usage
 from workers.contract.messages import Bucket
@@ -31,7 +31,7 @@ def ledger(run: Run) -> JobLedger:
 
 def cancel(run: Run) -> None:
     run.service.cancel(run.jobs[0])
-    until(run, lambda: not run.unfinished())
+    wait_until(run, lambda: not run.unfinished())
 
 
 def short_job(run: Run, cpus: float = 4) -> None:
@@ -43,7 +43,7 @@ def test_waiting_and_being_suspended_cost_nothing(run: Run) -> None:
     run.clock.at += 600
     assert ledger(run).waits.queued_s == 600
     run.service.suspend(run.jobs[0])
-    until(run, lambda: run.job(run.jobs[0]).state is JobState.SUSPENDED)
+    wait_until(run, lambda: run.job(run.jobs[0]).state is JobState.SUSPENDED)
     run.clock.at += 99
     cancel(run)
     run.clock.at += HOUR
@@ -55,7 +55,7 @@ def test_waiting_and_being_suspended_cost_nothing(run: Run) -> None:
 @pytest.mark.exhaustive
 def test_three_attempts_add_up_without_their_gaps(run: Run) -> None:
     submitted_at = run.clock.now()
-    job_id, _ = training(run, nodes=2).key
+    job_id, _ = start_training(run, nodes=2).key
     for number in (1, 2):
         run.cluster.vanish((job_id, number))
         run.cluster.cordoned = set(run.cluster.node_ids)
@@ -80,7 +80,7 @@ def test_three_attempts_add_up_without_their_gaps(run: Run) -> None:
 
 def test_a_spare_costs_from_the_moment_it_is_granted(run: Run) -> None:
     submit(run, nodes=1, spare_nodes=1)
-    until(run, lambda: len(held_nodes(run)) == 2)
+    wait_until(run, lambda: len(held_nodes(run)) == 2)
     granted = run.clock.now()
     run.wait(60)
     ((attempt, totals),) = ledger(run).attempts
@@ -90,9 +90,9 @@ def test_a_spare_costs_from_the_moment_it_is_granted(run: Run) -> None:
 
 @pytest.mark.slow
 def test_a_lost_node_costs_nothing_while_the_job_waits_for_another(run: Run) -> None:
-    group = training(run, nodes=4)
+    group = start_training(run, nodes=4)
     run.cluster.down = {"node1"}
-    until(run, lambda: group.report.nodes.gone)
+    wait_until(run, lambda: group.report.nodes.gone)
     lost_at = run.clock.now()
     run.wait(40)
     cancel(run)
@@ -102,11 +102,11 @@ def test_a_lost_node_costs_nothing_while_the_job_waits_for_another(run: Run) -> 
 
 @pytest.mark.slow
 def test_a_node_that_comes_back_costs_again(run: Run) -> None:
-    group = training(run, nodes=4)
+    group = start_training(run, nodes=4)
     run.cluster.unplugged["node1"] = run.clock.now()
-    until(run, lambda: group.report.nodes.gone)
+    wait_until(run, lambda: group.report.nodes.gone)
     run.cluster.unplugged.clear()
-    trains_again(run)
+    wait_for_recovery(run)
     before = ledger(run).totals
     run.wait(20)
     after = ledger(run).totals
@@ -117,10 +117,10 @@ def test_a_node_that_comes_back_costs_again(run: Run) -> None:
 @pytest.mark.parametrize("is_recorded", [False, True])
 def test_a_move_off_a_sick_node_is_an_incident_and_its_cost_counts_under_failures(run: Run, is_recorded: bool) -> None:
     run.watch_health()
-    training(run, nodes=2)
+    start_training(run, nodes=2)
     run.monitors.port_down("node1")
     run.monitors.faults["node1"] = replace(run.monitors.faults["node1"], drill=RECORDED_DRILL if is_recorded else None)
-    trains_again(run)
+    wait_for_recovery(run)
     job, (incident,), totals = run.job(run.jobs[0]), incidents(run), ledger(run).totals
     assert (incident.cause, incident.blamed_node, incident.action, incident.lost_steps) == ("sick_node", "node1", "replace_node", 0)
     assert (incident.evidence, incident.hint) == ("node node1 has a fault: mlx5_0 is down", "")
@@ -154,7 +154,7 @@ def test_an_idle_gpu_is_waste(run: Run, busy: float | None, age_s: float, wasted
     run.cluster.labels = {"node0": {"gpu_type": "H100"}}
     run.monitors.reports = reports
     run.watch_health()
-    training(run, gpus_per_node=4)
+    start_training(run, gpus_per_node=4)
     percents[1] = busy
     assert gpu_hours_of_next(15)[0] == 0
     for _ in range(18):  # 3 minutes, with frequent samples
@@ -177,12 +177,12 @@ def test_steps_that_a_failed_job_could_not_save_count_as_lost(run: Run, ending: 
     resources = {"nodes": 2, "cpus_per_node": 4}
     never_waits = {"trial": {"steps": 999}, "restart": {"max_infrastructure": 0}}
     run.submit({"name": "a", "framework": "plain", "command": ["train", "999"], "resources": resources} | never_waits)
-    until(run, lambda: (run.job(run.jobs[0]).step or 0) > 30)
+    wait_until(run, lambda: (run.job(run.jobs[0]).step or 0) > 30)
     if ending == "a killed rank":
         run.cluster.groups[run.jobs[0], 1].rank_fails("kill", run.clock.now())
     else:
         run.cluster.down = {"node1"} if ending == "a lost node" else {"node0", "node1"}
-    until(run, lambda: not run.unfinished())
+    wait_until(run, lambda: not run.unfinished())
     job, (incident,), totals = run.job(run.jobs[0]), incidents(run), ledger(run).totals
     assert job.checkpoint_step == (20 if ending == "two lost nodes" else job.best_step)
     assert (incident.lost_steps, totals.steps) == (job.best_step - job.checkpoint_step, pytest.approx(job.checkpoint_step))
@@ -191,7 +191,7 @@ def test_steps_that_a_failed_job_could_not_save_count_as_lost(run: Run, ending: 
 
 @pytest.mark.slow
 def test_a_cancel_while_unreachable_counts_until_the_group_is_removed(run: Run) -> None:
-    silent_at = training(run).trained_at
+    silent_at = start_training(run).trained_at
     run.cluster.groups[run.jobs[0], 1].silent_until = silent_at + HOUR
     cancel(run)
     run.wait(60)
@@ -206,14 +206,14 @@ def test_a_job_that_ends_while_the_server_is_down_stops_counting(run: Run) -> No
     run.wait(3)
     (group,) = run.cluster.groups.values()
     run.clock.at += 1000
-    until(run, lambda: not run.unfinished())
+    wait_until(run, lambda: not run.unfinished())
     assert 30 > ledger(run).totals.held_s == pytest.approx(group.over_at - group.made_at)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("down", ["server", "ray"])
 def test_a_cluster_that_vanished_unseen_invents_no_time(run: Run, down: str) -> None:
-    run.cluster.vanish(training(run).key)
+    run.cluster.vanish(start_training(run).key)
     before = run.clock.now() - run.store.attempts(run.jobs[0])[0].created_at
     if down == "server":
         run.clock.at += 5 * HOUR
@@ -221,7 +221,7 @@ def test_a_cluster_that_vanished_unseen_invents_no_time(run: Run, down: str) -> 
         run.cluster.silent_until = run.clock.now() + 200
         for _ in range(200):  # a long stride would count as time in which the group may have run
             run.wait(1)
-    until(run, lambda: run.job(run.jobs[0]).attempt == 2)
+    wait_until(run, lambda: run.job(run.jobs[0]).attempt == 2)
     assert ledger(run).totals.held_s == pytest.approx(before, abs=1)
 
 
@@ -229,6 +229,6 @@ def test_a_cluster_that_vanished_unseen_invents_no_time(run: Run, down: str) -> 
 def test_a_hundred_jobs_add_up(run: Run) -> None:
     for _ in range(100):
         short_job(run, cpus=0.125)
-    until(run, lambda: not run.unfinished())
+    wait_until(run, lambda: not run.unfinished())
     parts = costs(run).sum_by_job(run.jobs).values()
     assert costs(run).usage("day")[1].cost() == pytest.approx(sum(part.held_s / 32 for part in parts))

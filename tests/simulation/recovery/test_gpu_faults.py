@@ -15,19 +15,19 @@ from tests.simulation.agents import BUG
 from tests.simulation.driver import Run
 from tests.simulation.group import SimGroup
 from tests.simulation.scenarios import (
+    active_node_ids,
     best_step,
-    calm_run,
+    fault_free_run,
     held_nodes,
     incidents,
     job,
-    lineup,
     lost_steps,
+    rank_starts,
     recovers,
-    starts,
+    start_training,
     stored_step,
-    training,
-    trains_again,
-    until,
+    wait_for_recovery,
+    wait_until,
     with_nodes,
 )
 from tests.simulation.scenarios import run as run  # a fixture
@@ -42,7 +42,7 @@ SOON_S = 90  # enough to poll a monitor, give up on a process, and start on anot
 def training_on_gpus(run: Run, nodes: int = 2, spare_nodes: int = 0) -> SimGroup:
     run.cluster.labels = {node: {"gpu_type": "H100"} for node in run.cluster.node_ids}
     run.watch_health()
-    return training(run, "sharded", nodes=nodes, spare_nodes=spare_nodes, gpus_per_node=4)
+    return start_training(run, "sharded", nodes=nodes, spare_nodes=spare_nodes, gpus_per_node=4)
 
 
 def gpu_dies(run: Run, node: str) -> None:
@@ -62,8 +62,8 @@ def test_no_rank_starts_on_a_dead_gpu_whose_xid_comes_late(run: Run) -> None:
     run.cluster.flaws["node1"] = "dead gpu"
     run.wait(6)
     run.monitors.xid("node1")
-    trains_again(run)
-    assert [start.nodes for start in starts(run)[1:]] == [["node0", "node2"]]
+    wait_for_recovery(run)
+    assert [start.nodes for start in rank_starts(run)[1:]] == [["node0", "node2"]]
 
 
 def events_since(run: Run, at: float) -> list[JobEvent]:
@@ -76,7 +76,7 @@ def test_a_dead_gpu_gives_three_short_events(run: Run, spare_nodes: int) -> None
     training_on_gpus(run, spare_nodes=spare_nodes)
     failed_at = run.clock.now()
     gpu_dies(run, "node1")
-    trains_again(run)
+    wait_for_recovery(run)
     run.wait(SOON_S)
     events = events_since(run, failed_at)
     assert [event.reason for event in events] == ["Failure", "NodesChanged", "Recovered"]
@@ -92,9 +92,9 @@ def test_a_dead_gpu_without_a_free_node_gives_three_events(run: Run) -> None:
     run.wait(SOON_S)
     failed_at = run.clock.now()
     gpu_dies(run, "node1")
-    until(run, lambda: job(run).reason == "WaitingForNodes")
+    wait_until(run, lambda: job(run).reason == "WaitingForNodes")
     run.cluster.down.clear()
-    trains_again(run)
+    wait_for_recovery(run)
     events = events_since(run, failed_at)
     assert [event.reason for event in events] == ["Failure", "WaitingForNodes", "Recovered"]
     assert sum(len(event.message.split()) for event in events) <= 60
@@ -104,7 +104,7 @@ def test_a_kill_gives_two_events(run: Run) -> None:
     group = training_on_gpus(run)
     failed_at = run.clock.now()
     group.ranks[0].end(failed_at, signal=signal.SIGKILL)
-    trains_again(run)
+    wait_for_recovery(run)
     run.wait(SOON_S)
     assert [event.reason for event in events_since(run, failed_at)] == ["Failure", "Recovered"]
 
@@ -118,15 +118,15 @@ def test_a_fatal_xid_ends_a_hang_at_once(run: Run) -> None:
 
 def test_a_spare_replaces_a_node_whose_rank_survives_sigkill(run: Run) -> None:
     gpu_wedges(run, training_on_gpus(run, nodes=3, spare_nodes=1), 1)
-    trains_again(run)
-    assert starts(run)[-1].source == "peer"
-    assert lineup(run) == ["node0", "node2", "node3"]
+    wait_for_recovery(run)
+    assert rank_starts(run)[-1].source == "peer"
+    assert active_node_ids(run) == ["node0", "node2", "node3"]
     assert lost_steps(run) <= 1
 
 
 def test_a_job_on_one_node_keeps_the_steps_of_a_rank_that_survives_sigkill(run: Run) -> None:
     gpu_wedges(run, training_on_gpus(run, nodes=1, spare_nodes=1), 0)
-    trains_again(run, within_s=HOUR)
+    wait_for_recovery(run, within_s=HOUR)
     assert lost_steps(run) <= 1
 
 
@@ -140,11 +140,11 @@ def test_a_spare_replaces_a_node_with_a_dead_port(run: Run) -> None:
     training_on_gpus(run, spare_nodes=1)
     run.cluster.flaws["node1"] = "dead port"
     run.monitors.port_down("node1")
-    until(run, lambda: run.store.nodes.records()["node1"].cordon)
-    known = len(starts(run))
-    until(run, lambda: "node1" not in lineup(run), HOUR)
-    assert len(starts(run)) <= known + 1
-    assert starts(run)[-1].source == "peer"
+    wait_until(run, lambda: run.store.nodes.records()["node1"].cordon)
+    known = len(rank_starts(run))
+    wait_until(run, lambda: "node1" not in active_node_ids(run), HOUR)
+    assert len(rank_starts(run)) <= known + 1
+    assert rank_starts(run)[-1].source == "peer"
 
 
 @with_nodes(2)
@@ -159,10 +159,10 @@ def test_steps_that_follow_an_xid_count_as_lost(run: Run) -> None:
     group = training_on_gpus(run, spare_nodes=1)
     group.orders = "late"
     run.monitors.xid("node1")
-    until(run, lambda: not any(agent.living for agent in group.agents))
+    wait_until(run, lambda: not any(agent.living for agent in group.agents))
     for agent in group.agents:
         agent.loses_memory()
-    trains_again(run)
+    wait_for_recovery(run)
     assert incidents(run)[0].lost_steps == lost_steps(run)
 
 
@@ -172,7 +172,7 @@ def test_a_sick_node_is_drained_only_when_it_is_safe_to_reboot(run: Run) -> None
     training_on_gpus(run, nodes=1)
     run.cluster.storage.write_s = 100
     gpu_dies(run, "node0")
-    until(run, lambda: not held_nodes(run), 3 * HOUR)
+    wait_until(run, lambda: not held_nodes(run), 3 * HOUR)
     assert stored_step(run) == best_step(run)
 
 
@@ -184,7 +184,7 @@ def test_an_outage_that_outlasts_attempts_is_one_incident(run: Run, flaw: str) -
     assert run.wait(2 * HOUR, lambda: job(run).attempt > 2, stride_s=20)
     run.cluster.flaws.clear()
     lasted_s = run.clock.now() - began_at
-    until(run, lambda: (job(run).step or 0) > step + 5, HOUR)
+    wait_until(run, lambda: (job(run).step or 0) > step + 5, HOUR)
     (incident,) = incidents(run)
     assert incident.recovery_seconds > lasted_s - 60
     assert lost_steps(run) <= 1
@@ -201,11 +201,11 @@ def test_two_hours_without_a_step_suspend_the_job(run: Run, flaw: str) -> None:
     assert [incident.action for incident in incidents(run)] == ["stop"]
 
 
-def test_a_node_that_crashes_follow_gets_a_check(run: Run) -> None:
+def test_a_node_with_repeated_crashes_gets_a_health_check(run: Run) -> None:
     training_on_gpus(run)
     run.monitors.checked.clear()
     run.cluster.flaws["node1"] = "crash"
-    until(run, lambda: "node1" not in held_nodes(run))
+    wait_until(run, lambda: "node1" not in held_nodes(run))
     assert run.wait(600, lambda: "node1" in run.monitors.checked)
 
 
@@ -219,9 +219,9 @@ def test_a_job_avoids_a_node_whose_gpu_keeps_failing_without_an_xid(run: Run) ->
 def test_a_dead_gpu_without_an_xid_does_not_fail_the_script_in_a_later_attempt(run: Run) -> None:
     training_on_gpus(run)
     run.cluster.flaws["node1"] = "dead gpu"
-    until(run, lambda: incidents(run))
+    wait_until(run, lambda: incidents(run))
     run.cluster.flaws["node1"] = "no data"  # an ordinary exception
-    until(run, lambda: job(run).attempt > 2 or job(run).state.final, HOUR)
+    wait_until(run, lambda: job(run).attempt > 2 or job(run).state.final, HOUR)
     run.cluster.flaws.clear()
     assert recovers(run, within_s=HOUR)
 
@@ -236,7 +236,7 @@ def test_an_unrelated_error_restarts_beside_a_mild_fault(run: Run) -> None:
 
 
 def test_another_jobs_drill_is_only_a_drain() -> None:
-    run = calm_run(1)
+    run = fault_free_run(1)
     training_on_gpus(run, nodes=1)
     run.monitors.play_drill("node0")
     change = NodeChange(run.store.nodes.records()["node0"], run.clock.now())
@@ -244,38 +244,38 @@ def test_another_jobs_drill_is_only_a_drain() -> None:
     run.store.nodes.save(NodePlan([change]), None)
     run.wait(SOON_S)
     assert run.store.nodes.records()["node0"].quarantine_state == "drill"
-    assert (job(run).state, len(starts(run))) == (JobState.RUNNING, 1)
+    assert (job(run).state, len(rank_starts(run))) == (JobState.RUNNING, 1)
 
 
 def test_a_job_without_gpus_trains_on_beside_a_dead_gpu() -> None:
-    run = calm_run(1)
+    run = fault_free_run(1)
     run.watch_health()
-    training(run)
+    start_training(run)
     run.monitors.xid("node0")
     run.wait(SOON_S)
-    assert (job(run).state, len(starts(run))) == (JobState.RUNNING, 1)
+    assert (job(run).state, len(rank_starts(run))) == (JobState.RUNNING, 1)
 
 
 @with_nodes(8)
 def test_a_job_that_breaks_each_node_is_suspended(run: Run) -> None:
     training_on_gpus(run, nodes=1)
     for _ in range(3):
-        gpu_dies(run, lineup(run)[0])
-        trains_again(run)
-    gpu_dies(run, lineup(run)[0])
-    until(run, lambda: job(run).state is JobState.SUSPENDED)
+        gpu_dies(run, active_node_ids(run)[0])
+        wait_for_recovery(run)
+    gpu_dies(run, active_node_ids(run)[0])
+    wait_until(run, lambda: job(run).state is JobState.SUSPENDED)
     assert job(run).reason == "NeedsAction"
 
 
 @with_nodes(12)
 def test_a_job_that_breaks_all_its_nodes_at_once_gets_one_more_try(run: Run) -> None:
     training_on_gpus(run, nodes=4)
-    for node in lineup(run):
+    for node in active_node_ids(run):
         gpu_dies(run, node)
-    trains_again(run)
-    for node in lineup(run):
+    wait_for_recovery(run)
+    for node in active_node_ids(run):
         gpu_dies(run, node)
-    until(run, lambda: job(run).state is JobState.SUSPENDED)
+    wait_until(run, lambda: job(run).state is JobState.SUSPENDED)
     assert job(run).reason == "NeedsAction"
 
 

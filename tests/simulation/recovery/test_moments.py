@@ -16,7 +16,7 @@ from orchestrator.jobs.model.states import AttemptState, JobState
 from tests.simulation.checks import check_verdict
 from tests.simulation.driver import Run
 from tests.simulation.group import CHECKPOINT_EVERY, SimGroup
-from tests.simulation.scenarios import calm_run, incidents, job, starts
+from tests.simulation.scenarios import fault_free_run, incidents, job, rank_starts
 from workers.contract.messages import GroupPhase
 
 STEPS = 70
@@ -32,7 +32,7 @@ Event = Callable[[Run, SimGroup], object]
 
 
 @dataclass(frozen=True)
-class Story:
+class Scenario:
     """It begins at ``step``, and lasts until new ranks train or the group has ended."""
 
     begins: Event = lambda run, group: None
@@ -46,11 +46,11 @@ class Fault:
     acted: bool = False  # after the orders that follow from the decision, rather than before
 
 
-def later(run: Run, seconds: float, event: Callable[[], None]) -> None:
+def schedule(run: Run, seconds: float, event: Callable[[], None]) -> None:
     run.cluster.late.append((run.clock.now() + seconds, event))
 
 
-def fails(how: str, forgetting: slice = slice(0)) -> Event:
+def rank_fails(how: str, forgetting: slice = slice(0)) -> Event:
     def happen(run: Run, group: SimGroup) -> None:
         for agent in group.agents[forgetting]:
             agent.loses_memory()
@@ -69,46 +69,46 @@ def coordinator_dies(forgets: bool) -> Event:
 
 def reboot(run: Run, group: SimGroup) -> None:
     run.cluster.down.add(node := group.agents[-1].node_id)
-    later(run, FAULT_S, lambda: run.cluster.down.discard(node))
+    schedule(run, FAULT_S, lambda: run.cluster.down.discard(node))
 
 
 def unplug(run: Run, group: SimGroup) -> None:
     run.cluster.unplugged[group.reserved[-1].node_id] = run.clock.now()
-    later(run, FAULT_S, lambda: run.cluster.unplugged.clear())
+    schedule(run, FAULT_S, lambda: run.cluster.unplugged.clear())
 
 
 def drain(run: Run, group: SimGroup) -> None:
     run.cluster.draining = {group.agents[0].node_id}
 
 
-def orders(fate: str) -> Event:
+def orders_to_agents(fate: str) -> Event:
     def happen(run: Run, group: SimGroup) -> None:
         group.orders = fate
-        later(run, FAULT_S, lambda: setattr(group, "orders", "done"))
+        schedule(run, FAULT_S, lambda: setattr(group, "orders", "done"))
 
     return happen
 
 
-def calls(fate: str) -> Event:
+def next_call_to_ray(fate: str) -> Event:
     return lambda run, group: setattr(run.cluster, "calls", fate)
 
 
-STORIES = {
-    "start": Story(step=0),
-    "killed rank": Story(fails("kill")),
-    "lost agent": Story(agent_dies(0.5)),
-    "lost memory": Story(fails("kill", forgetting=slice(None))),
-    "lost node": Story(lambda run, group: run.cluster.down.add("node0")),
-    "drain": Story(drain),
-    "suspend": Story(lambda run, group: run.service.suspend(run.jobs[0])),
-    "cancel": Story(lambda run, group: run.service.cancel(run.jobs[0], 5.0), JobState.CANCELLED),
-    "failure": Story(fails("bug"), JobState.FAILED),
-    "success": Story(step=STEPS),
+SCENARIOS = {
+    "start": Scenario(step=0),
+    "killed rank": Scenario(rank_fails("kill")),
+    "lost agent": Scenario(agent_dies(0.5)),
+    "lost memory": Scenario(rank_fails("kill", forgetting=slice(None))),
+    "lost node": Scenario(lambda run, group: run.cluster.down.add("node0")),
+    "drain": Scenario(drain),
+    "suspend": Scenario(lambda run, group: run.service.suspend(run.jobs[0])),
+    "cancel": Scenario(lambda run, group: run.service.cancel(run.jobs[0], 5.0), JobState.CANCELLED),
+    "failure": Scenario(rank_fails("bug"), JobState.FAILED),
+    "success": Scenario(step=STEPS),
 }
 FAULTS = {
-    "kill": Fault(fails("kill"), acted=True),
-    "hang": Fault(fails("hang"), acted=True),
-    "bug": Fault(fails("bug"), acted=True),
+    "kill": Fault(rank_fails("kill"), acted=True),
+    "hang": Fault(rank_fails("hang"), acted=True),
+    "bug": Fault(rank_fails("bug"), acted=True),
     "stuck": Fault(lambda run, group: group.rank_gets_stuck(-1), acted=True),
     "agent": Fault(agent_dies(0.5)),
     "agent, long": Fault(agent_dies(100.0), acted=True),
@@ -118,20 +118,20 @@ FAULTS = {
     "coordinator": Fault(coordinator_dies(forgets=False)),
     "coordinator, forgetful": Fault(coordinator_dies(forgets=True)),
     "coordinator, later": Fault(coordinator_dies(forgets=False), acted=True),
-    "vanishes": Fault(lambda run, group: later(run, 0, lambda: run.cluster.vanish(group.key)), acted=True),
+    "vanishes": Fault(lambda run, group: schedule(run, 0, lambda: run.cluster.vanish(group.key)), acted=True),
     "silent": Fault(lambda run, group: setattr(group, "silent_until", run.clock.now() + 20)),
     "server, not saved": Fault(lambda run, group: setattr(run.store, "crash", "before")),
     "server, saved": Fault(lambda run, group: setattr(run.store, "crash", "after")),
-    **{f"orders {fate}": Fault(orders(fate)) for fate in ("lost", "late", "twice")},
-    **{f"calls {fate}": Fault(calls(fate)) for fate in ("lost", "late", "twice")},
+    **{f"orders {fate}": Fault(orders_to_agents(fate)) for fate in ("lost", "late", "twice")},
+    **{f"calls {fate}": Fault(next_call_to_ray(fate)) for fate in ("lost", "late", "twice")},
 }
 
 
-class Scene:
-    """Plays a story, with the fault at one of its moments."""
+class ScenarioPlayer:
+    """Plays a scenario, with the fault at one of its moments."""
 
-    def __init__(self, run: Run, story: Story, fault: Fault, moment: int) -> None:
-        self.run, self.story, self.fault, self.moment = run, story, fault, moment
+    def __init__(self, run: Run, scenario: Scenario, fault: Fault, moment: int) -> None:
+        self.run, self.scenario, self.fault, self.moment = run, scenario, fault, moment
         self.moments = 0  # so far
         self._has_begun = self._is_over = False
 
@@ -151,8 +151,8 @@ class Scene:
     def _serve(self) -> bool:
         """Return whether everything has ended."""
         run = self.run
-        run.turn(asleep=1)
-        run.check_now()
+        run.run_server_passes(asleep=1)
+        run.check_invariants()
         if run.cluster.groups or run.cluster.late:
             return False
         if job(run).state is JobState.SUSPENDED:
@@ -160,9 +160,9 @@ class Scene:
         return not run.unfinished()
 
     def _begin(self, group: SimGroup) -> None:
-        if not self._has_begun and (group.report.best_step or 0) >= self.story.step:
+        if not self._has_begun and (group.report.best_step or 0) >= self.scenario.step:
             self._has_begun = True
-            self.story.begins(self.run, group)
+            self.scenario.begins(self.run, group)
 
     def _watch(self, group: SimGroup, acted: bool) -> None:
         self._begin(group)
@@ -171,54 +171,54 @@ class Scene:
         if self.moments == self.moment:
             self.fault.happens(self.run, group)
         self.moments += 1
-        has_new_ranks = len(starts(self.run)) > 1 or not self.story.step
+        has_new_ranks = len(rank_starts(self.run)) > 1 or not self.scenario.step
         self._is_over = group.report.phase is GroupPhase.ENDED or (group.report.phase is GroupPhase.RUNNING and has_new_ranks)
 
 
 @cache
-def count_moments(story: str) -> int:
-    run = calm_run(seed=0)
-    (scene := Scene(run, STORIES[story], FAULTS["kill"], moment=-1)).play()
-    assert job(run).state is STORIES[story].ends
-    assert scene.moments >= 2
-    return scene.moments
+def count_moments(scenario: str) -> int:
+    run = fault_free_run(seed=0)
+    (player := ScenarioPlayer(run, SCENARIOS[scenario], FAULTS["kill"], moment=-1)).play()
+    assert job(run).state is SCENARIOS[scenario].ends
+    assert player.moments >= 2
+    return player.moments
 
 
-def check_end(story: str, fault: str, moment: int) -> None:
+def assert_ends_correctly(scenario: str, fault: str, moment: int) -> None:
     print(f"{fault} at moment {moment}")
-    right = {STORIES[story].ends}
+    allowed_states = {SCENARIOS[scenario].ends}
     if fault == "bug":
-        right.add(JobState.FAILED)
-    if story == "failure" and fault == "vanishes":  # the outcome was lost with the group
-        right.add(JobState.SUCCEEDED)
-    run = calm_run(seed=0)
-    (scene := Scene(run, STORIES[story], FAULTS[fault], moment)).play()
+        allowed_states.add(JobState.FAILED)
+    if scenario == "failure" and fault == "vanishes":  # the outcome was lost with the group
+        allowed_states.add(JobState.SUCCEEDED)
+    run = fault_free_run(seed=0)
+    (player := ScenarioPlayer(run, SCENARIOS[scenario], FAULTS[fault], moment)).play()
     ended, attempts = job(run), run.store.attempts(run.jobs[0])
-    assert scene.moments > moment
-    assert ended.state in right, ended.message
-    check_verdict(ended, attempts, user_error=JobState.FAILED in right)
+    assert player.moments > moment
+    assert ended.state in allowed_states, ended.message
+    check_verdict(ended, attempts, user_error=JobState.FAILED in allowed_states)
     assert all(attempt.state is AttemptState.ENDED for attempt in attempts)
     assert ended.state is not JobState.SUCCEEDED or all(each.recovered_at for each in incidents(run))
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("story", STORIES)
-def test_one_fault_at_each_moment(story: str) -> None:
-    """The faults take turns, so the stories together have each one."""
-    first_fault = 7 * list(STORIES).index(story)
-    for moment in range(count_moments(story)):
-        check_end(story, list(FAULTS)[(first_fault + moment) % len(FAULTS)], moment)
+@pytest.mark.parametrize("scenario", SCENARIOS)
+def test_a_job_ends_correctly_after_one_fault_at_each_moment(scenario: str) -> None:
+    """The faults take turns, so the scenarios together have each one."""
+    first_fault = 7 * list(SCENARIOS).index(scenario)
+    for moment in range(count_moments(scenario)):
+        assert_ends_correctly(scenario, list(FAULTS)[(first_fault + moment) % len(FAULTS)], moment)
 
 
-@pytest.mark.parametrize("story", STORIES)
+@pytest.mark.parametrize("scenario", SCENARIOS)
 @pytest.mark.parametrize("stride", [pytest.param(7, marks=pytest.mark.exhaustive), pytest.param(1, marks=pytest.mark.soak)])
-def test_many_faults_at_each_moment(story: str, stride: int) -> None:
-    pairs = list(product(range(count_moments(story)), FAULTS))
-    for moment, fault in pairs[3 * list(STORIES).index(story) % stride :: stride]:
-        check_end(story, fault, moment)
+def test_a_job_ends_correctly_for_many_pairs_of_fault_and_moment(scenario: str, stride: int) -> None:
+    pairs = list(product(range(count_moments(scenario)), FAULTS))
+    for moment, fault in pairs[3 * list(SCENARIOS).index(scenario) % stride :: stride]:
+        assert_ends_correctly(scenario, fault, moment)
 
 
 @pytest.mark.exhaustive
 def test_a_node_reboots_while_a_finished_job_saves() -> None:
     for moment in range(count_moments("success")):
-        check_end("success", "reboot", moment)
+        assert_ends_correctly("success", "reboot", moment)

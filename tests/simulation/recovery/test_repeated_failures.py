@@ -9,9 +9,9 @@ from tests.simulation.scenarios import (
     best_step,
     job,
     recovers,
-    training,
-    trains_again,
-    until,
+    start_training,
+    wait_for_recovery,
+    wait_until,
 )
 from tests.simulation.scenarios import run as run  # a fixture
 
@@ -19,34 +19,34 @@ pytestmark = pytest.mark.slow
 
 
 def test_a_job_that_gains_steps_outlasts_its_budgets(run: Run) -> None:
-    group = training(run)
+    group = start_training(run)
     for how in ["kill"] * 25 + ["bug"] * 3:
         group.rank_fails(how, run.clock.now())
-        trains_again(run)
+        wait_for_recovery(run)
     assert job(run).attempt == 1
 
 
 def test_a_new_budget_outlives_the_coordinator(run: Run) -> None:
-    group = training(run)
+    group = start_training(run)
     run.service.change(run.jobs[0], {"restart.max_user_errors": 0})
     run.wait(3)
     group.coordinator.dies(run.clock.now(), back_in=1)
     run.wait(3)
     group.rank_fails("bug", run.clock.now())
-    until(run, lambda: job(run).state.final)
+    wait_until(run, lambda: job(run).state.final)
     assert job(run).reason == "UserError"
 
 
 def test_a_broken_evaluation_ends_the_job(run: Run) -> None:
-    group = training(run, nodes=2)
+    group = start_training(run, nodes=2)
     group.broken_step = best_step(run) + 10
-    until(run, lambda: job(run).state.final)
+    wait_until(run, lambda: job(run).state.final)
     assert job(run).reason == "UserError"
 
 
 @pytest.mark.exhaustive
 def test_a_long_job_outlasts_a_minute_without_its_data(run: Run) -> None:
-    training(run)
+    start_training(run)
     run.wait(3600)
     run.cluster.flaws[0] = "no data"
     run.wait(60)

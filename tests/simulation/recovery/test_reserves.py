@@ -10,7 +10,7 @@ import pytest
 from orchestrator.jobs.model.states import JobState
 from tests.simulation.agents import SimAgent
 from tests.simulation.driver import ENDLESS, Run
-from tests.simulation.scenarios import best_step, held_nodes, job, lineup, recovers, starts, submit, until, with_nodes
+from tests.simulation.scenarios import active_node_ids, best_step, held_nodes, job, rank_starts, recovers, submit, wait_until, with_nodes
 from tests.simulation.scenarios import run as run  # a fixture
 
 
@@ -18,7 +18,7 @@ def train(run: Run, priority: int = 50, framework: str = "pytorch", **resources:
     """Submit a job, and let it train for long enough to get a reserve."""
     spec = {"name": f"job {len(run.jobs)}", "framework": framework, "command": ["train", str(ENDLESS)], "priority": priority}
     run.submit(spec | {"resources": {"cpus_per_node": 4} | resources})
-    until(run, lambda: best_step(run, -1))
+    wait_until(run, lambda: best_step(run, -1))
     run.wait(40)
 
 
@@ -64,7 +64,7 @@ def test_another_job_gets_the_node_of_a_reserve_at_once(run: Run) -> None:
     train(run, nodes=2)
     submit(run, nodes=1, priority=10)
     assert run.wait(3, lambda: held_nodes(run, 1) == ["node2"] and not reserves(run))
-    assert len(starts(run)) == 1
+    assert len(rank_starts(run)) == 1
 
 
 @with_nodes(3)
@@ -91,7 +91,7 @@ def test_a_job_does_not_notice_that_its_reserve_is_replaced(run: Run, fault: str
             run.cluster.terminate("node3")
     run.wait(200)
     assert reserve_nodes(run) == ["node2"]
-    assert len(starts(run)) == 1
+    assert len(rank_starts(run)) == 1
     assert not [event for event in run.store.events(run.jobs[0], 1000, None)[0] if "node3" in event.message]
 
 
@@ -99,10 +99,10 @@ def test_a_job_does_not_notice_that_its_reserve_is_replaced(run: Run, fault: str
 def test_a_node_that_failed_as_a_reserve_may_still_replace_a_lost_one(run: Run) -> None:
     train(run, nodes=2)
     reserves(run)[0].ready_at = math.inf
-    until(run, lambda: not reserves(run), job(run).spec.timeouts.start_s + 60)
+    wait_until(run, lambda: not reserves(run), job(run).spec.timeouts.start_s + 60)
     run.cluster.down.add("node0")
     assert recovers(run, within_s=30)
-    assert lineup(run) == ["node1", "node2"]
+    assert active_node_ids(run) == ["node1", "node2"]
 
 
 def test_a_job_ends_without_its_silent_reserve(run: Run) -> None:
@@ -117,7 +117,7 @@ def test_a_job_ends_without_its_silent_reserve(run: Run) -> None:
     [({"gpus_per_node": 4}, 1), ({"gpus_per_node": 2}, 0), ({"spare_nodes": 1}, 0), ({"framework": "plain"}, 0)],
     ids=["all GPUs", "some GPUs", "a spare", "nothing to import"],
 )
-def test_which_jobs_get_a_reserve(run: Run, spec: dict[str, Any], count: int) -> None:
+def test_only_a_job_with_whole_nodes_imports_and_no_spare_gets_a_reserve(run: Run, spec: dict[str, Any], count: int) -> None:
     run.cluster.labels = {node: {"gpu_type": "H100"} for node in run.cluster.node_ids}
     train(run, nodes=1, **spec)
     assert len(reserves(run)) == count

@@ -9,19 +9,19 @@ import pytest
 
 from tests.simulation.driver import Run
 from tests.simulation.scenarios import (
+    active_node_ids,
     held_nodes,
     job,
-    lineup,
-    training,
-    trains_again,
-    until,
+    start_training,
+    wait_for_recovery,
+    wait_until,
 )
 from tests.simulation.scenarios import run as run  # a fixture
 
 ONE_TYPE, ONE_RACK, MIXED = {"gpus_per_node": 1}, {"same_label": "rack"}, {"gpus_per_node": 1, "gpu_type": ["H100", "A100"]}
 
 
-def label(run: Run, *types: str) -> None:
+def set_gpu_types(run: Run, *types: str) -> None:
     """Each type has a rack of its own."""
     run.cluster.labels = {node: {"gpu_type": kind, "rack": f"of {kind}"} for node, kind in zip(run.cluster.node_ids, types, strict=True)}
 
@@ -29,40 +29,40 @@ def label(run: Run, *types: str) -> None:
 @pytest.mark.parametrize("asked", [ONE_TYPE, ONE_RACK, MIXED])
 @pytest.mark.parametrize("trouble", ["down", "draining"])
 def test_a_replacement_is_like_the_other_nodes(run: Run, asked: dict[str, Any], trouble: str) -> None:
-    label(run, "H100", "H100", "A100", "H100")
-    training(run, nodes=2, **asked)
+    set_gpu_types(run, "H100", "H100", "A100", "H100")
+    start_training(run, nodes=2, **asked)
     getattr(run.cluster, trouble).add("node1")
-    trains_again(run)
-    assert lineup(run) == ["node0", "node3"]
+    wait_for_recovery(run)
+    assert active_node_ids(run) == ["node0", "node3"]
 
 
 def test_a_job_that_lists_both_types_takes_the_other_one_if_it_must(run: Run) -> None:
-    label(run, "H100", "H100", "T4", "A100")
-    training(run, nodes=2, **MIXED)
+    set_gpu_types(run, "H100", "H100", "T4", "A100")
+    start_training(run, nodes=2, **MIXED)
     run.cluster.down.add("node1")
-    trains_again(run)
-    assert lineup(run) == ["node0", "node3"]
+    wait_for_recovery(run)
+    assert active_node_ids(run) == ["node0", "node3"]
 
 
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("asked", [ONE_TYPE, ONE_RACK])
 def test_a_job_shrinks_beside_other_nodes_and_grows_back_on_its_own_kind(run: Run, asked: dict[str, Any]) -> None:
-    label(run, "H100", "H100", "A100", "A100")
-    training(run, "elastic", nodes=2, min_nodes=1, **asked)
+    set_gpu_types(run, "H100", "H100", "A100", "A100")
+    start_training(run, "elastic", nodes=2, min_nodes=1, **asked)
     run.cluster.draining = {"node1"}
-    trains_again(run)
-    assert lineup(run) == ["node0"]
+    wait_for_recovery(run)
+    assert active_node_ids(run) == ["node0"]
     run.cluster.draining = set()
-    until(run, lambda: lineup(run) == ["node0", "node1"])
+    wait_until(run, lambda: active_node_ids(run) == ["node0", "node1"])
 
 
 @pytest.mark.exhaustive
 def test_a_spare_is_not_recalled_for_a_job_that_cannot_use_it(run: Run) -> None:
-    label(run, "A100", "A100", "H100", "H100")
-    training(run, nodes=1, spare_nodes=1, **ONE_TYPE)
-    training(run, nodes=2, **ONE_TYPE)
+    set_gpu_types(run, "A100", "A100", "H100", "H100")
+    start_training(run, nodes=1, spare_nodes=1, **ONE_TYPE)
+    start_training(run, nodes=2, **ONE_TYPE)
     run.cluster.down = {"node3"}
-    until(run, lambda: job(run, 1).state == "PENDING", 1200)
+    wait_until(run, lambda: job(run, 1).state == "PENDING", 1200)
     assert run.store.attempts(run.jobs[0])[0].nodes_added == 1
     assert held_nodes(run) == ["node0", "node1"]
 
@@ -72,6 +72,6 @@ def test_a_spare_is_not_recalled_for_a_job_that_cannot_use_it(run: Run) -> None:
 def test_labels_hold_in_a_storm(seed: int, asked: dict[str, Any], caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.ERROR)
     run = Run(seed, nodes=7)
-    label(run, "H100", "A100", "H100", "A100", "H100", "A100", "H100")
+    set_gpu_types(run, "H100", "A100", "H100", "A100", "H100", "A100", "H100")
     run.storm_resources = asked
-    run.whole()
+    run.run_random_faults()

@@ -9,9 +9,9 @@ from tests.simulation.scenarios import (
     best_step,
     job,
     lost_steps,
+    start_training,
     submit,
-    training,
-    until,
+    wait_until,
 )
 from tests.simulation.scenarios import run as run  # a fixture
 
@@ -28,7 +28,7 @@ def shut_down(run: Run, *nodes: str, has_server: bool = True) -> None:
         if run.cluster.shutdowns.keys() <= run.cluster.down:
             return
         if has_server:
-            run.turn(asleep=1)
+            run.run_server_passes(asleep=1)
     raise AssertionError([group.report.message for group in run.cluster.groups.values()])
 
 
@@ -38,7 +38,7 @@ def assert_continues(run: Run) -> None:
     for node in list(run.cluster.shutdowns):
         run.cluster.restart(node)
     best = best_step(run)
-    until(run, lambda: (job(run).step or 0) > best)
+    wait_until(run, lambda: (job(run).step or 0) > best)
     assert lost_steps(run) == 0
     assert job(run).failures == ()
 
@@ -57,10 +57,10 @@ def assert_continues(run: Run) -> None:
         ("sharded", {"nodes": 4}, ("head", *ALL), False, 2),
     ],
 )
-def test_a_job_moves_or_else_saves(
+def test_a_shutdown_moves_the_job_or_else_saves_it_for_a_new_attempt(
     run: Run, script: str, resources: dict[str, int], nodes: tuple[str, ...], has_server: bool, attempts: int
 ) -> None:
-    training(run, script, **resources)
+    start_training(run, script, **resources)
     shut_down(run, *nodes, has_server=has_server)
     assert_continues(run)
     assert job(run).attempt == attempts
@@ -68,8 +68,8 @@ def test_a_job_moves_or_else_saves(
 
 @pytest.mark.parametrize("nodes", [("node1",), ("node3",), ("head", *ALL)])
 @pytest.mark.parametrize("seconds", [pytest.param(n, marks=[pytest.mark.exhaustive] * (n != 9)) for n in range(1, 16)])
-def test_more_nodes_stop_during_a_move(run: Run, nodes: tuple[str, ...], seconds: int) -> None:
-    training(run, "sharded", nodes=3)
+def test_no_step_is_lost_if_more_nodes_stop_during_a_move(run: Run, nodes: tuple[str, ...], seconds: int) -> None:
+    start_training(run, "sharded", nodes=3)
     run.cluster.terminate("node0")
     run.wait(seconds)
     shut_down(run, *nodes)
@@ -85,16 +85,16 @@ def test_a_job_that_still_starts_gets_no_blame(run: Run, seconds: int) -> None:
 
 
 def test_a_save_that_fails_is_tried_again(run: Run) -> None:
-    training(run, "sharded", nodes=4)
+    start_training(run, "sharded", nodes=4)
     run.cluster.storage.away_until = run.clock.now() + 20
     shut_down(run, *ALL)
     assert_continues(run)
 
 
 def test_a_new_coordinator_continues_the_drain(run: Run) -> None:
-    group = training(run, "sharded", nodes=4)
+    group = start_training(run, "sharded", nodes=4)
     run.cluster.terminate("node0")
-    until(run, lambda: group.ranks[0].paused_at)
+    wait_until(run, lambda: group.ranks[0].paused_at)
     group.coordinator.dies(run.clock.now(), back_in=2.0, forgets=True)
     shut_down(run, has_server=False)
     assert_continues(run)

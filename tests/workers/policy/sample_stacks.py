@@ -13,7 +13,7 @@ SLEEPS = ("stuck (train.py:7)", "main (train.py:19)")
 ON_A_LOCK = ("wait (threading.py:324)", "save (train.py:7)", "main (train.py:19)")
 
 
-def still(number: int, frames: tuple[str, ...], waits_for: KernelWait = KernelWait.LOCK, **changes: Any) -> RankStacks:
+def idle_stacks(number: int, frames: tuple[str, ...], waits_for: KernelWait = KernelWait.LOCK, **changes: Any) -> RankStacks:
     """A rank whose processes did not run while they were watched."""
     place = next((f for f in frames if "train.py" in f), None)
     own = ProcessStack(100 + number, "S", frames, place, is_active=False, waits_for=waits_for)

@@ -37,7 +37,9 @@ def trained_for(seconds: float, *failures: Failure) -> Group:
         pytest.param(600, [failure(0, 9, is_drill=True)], None, id="a drill"),
     ],
 )
-def test_the_gap_between_failures(age_s: float, failures: list[Failure], gap_s: float | None) -> None:
+def test_the_gap_between_failures_ignores_drills_repeats_and_a_single_late_failure(
+    age_s: float, failures: list[Failure], gap_s: float | None
+) -> None:
     assert measure_failure_gap(trained_for(age_s), failures) == gap_s
 
 

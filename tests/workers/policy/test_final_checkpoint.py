@@ -37,11 +37,11 @@ from workers.policy.model.observation import AgentObservation, GroupObservation
 from workers.policy.model.states import Gathering, Need, Saving, State, Stopping
 from workers.policy.recovery.readiness import STOP_LIMIT_S
 
-BARE = status(0, own_snapshots=(held(0, 39), held(0, 40)))
-MIRRORS = replace(BARE, parity=(HeldParity(39, 2, ((1,),)),))
-SAVING, WAITED = group(Saving(NOW - 10, ON_REQUEST)), group(Saving(LATE, ON_REQUEST))
-AWAY = replace(DIED, missing_since=LATE)
-STANDS_IN = (39, {1}, [(1, 0, [1])])
+NODE_0_WITHOUT_PARITY = status(0, own_snapshots=(held(0, 39), held(0, 40)))
+NODE_0_WITH_PARITY = replace(NODE_0_WITHOUT_PARITY, parity=(HeldParity(39, 2, ((1,),)),))
+SAVING, SAVING_AFTER_LONG_WAIT = group(Saving(NOW - 10, ON_REQUEST)), group(Saving(LATE, ON_REQUEST))
+LONG_DEAD_AGENT = replace(DIED, missing_since=LATE)
+NODE_0_SAVES_BOTH_SHARES = (39, {1}, [(1, 0, [1])])
 
 
 def save(before: Group, seen: GroupObservation, now: float) -> Any:
@@ -61,22 +61,51 @@ def summary(actions: Any) -> Any:
 @pytest.mark.parametrize(
     ("before", "seen", "expected"),
     [
-        pytest.param(SAVING, look(MIRRORS, LEFT), STANDS_IN, id="from parity"),
-        pytest.param(SAVING, look(replace(BARE, copies=(SnapshotCopy(1, 39, False, 2),)), LEFT), STANDS_IN, id="from a neighbor's copy"),
-        pytest.param(SAVING, look(BARE, LEFT), GONE, id="nothing protects it"),
-        pytest.param(SAVING.with_inventory(checkpoints=(committed(40),)), look(BARE, LEFT), None, id="it was saved before the loss"),
-        pytest.param(SAVING.with_inventory(checkpoints=(committed(39),)), look(MIRRORS, LEFT), None, id="done"),
-        pytest.param(SAVING, look(MIRRORS, DIED), STOP, id="an agent may return with a newer step"),
-        pytest.param(WAITED, look(MIRRORS, AWAY), STANDS_IN, id="it does not return"),
-        pytest.param(WAITED, look(MIRRORS, STUCK), STANDS_IN, id="its ranks cannot be killed"),
-        pytest.param(SAVING, look(MIRRORS, status(1)), (39, set(), [(1, 1, [1])]), id="a node with empty memory writes its own share"),
+        pytest.param(SAVING, look(NODE_0_WITH_PARITY, LEFT), NODE_0_SAVES_BOTH_SHARES, id="from parity"),
         pytest.param(
-            SAVING, look(MIRRORS, status(1, active_nodes_hash=7)), (ChangeActiveNodes((0, 1)),), id="it must know its place first"
+            SAVING,
+            look(replace(NODE_0_WITHOUT_PARITY, copies=(SnapshotCopy(1, 39, False, 2),)), LEFT),
+            NODE_0_SAVES_BOTH_SHARES,
+            id="from a neighbor's copy",
         ),
-        pytest.param(SAVING, look(BARE, status(1, own_snapshots=(held(1, 40, shared=False),))), (40, set(), [(1, 1, [1])]), id="damage"),
+        pytest.param(SAVING, look(NODE_0_WITHOUT_PARITY, LEFT), GONE, id="the lost share has no parity or copy"),
+        pytest.param(
+            SAVING.with_inventory(checkpoints=(committed(40),)),
+            look(NODE_0_WITHOUT_PARITY, LEFT),
+            None,
+            id="the newest step was saved before the loss",
+        ),
+        pytest.param(
+            SAVING.with_inventory(checkpoints=(committed(39),)),
+            look(NODE_0_WITH_PARITY, LEFT),
+            None,
+            id="the step with parity is already saved",
+        ),
+        pytest.param(SAVING, look(NODE_0_WITH_PARITY, DIED), STOP, id="an agent may return with a newer step"),
+        pytest.param(
+            SAVING_AFTER_LONG_WAIT, look(NODE_0_WITH_PARITY, LONG_DEAD_AGENT), NODE_0_SAVES_BOTH_SHARES, id="a dead agent does not return"
+        ),
+        pytest.param(
+            SAVING_AFTER_LONG_WAIT, look(NODE_0_WITH_PARITY, STUCK), NODE_0_SAVES_BOTH_SHARES, id="the ranks of a node cannot be killed"
+        ),
+        pytest.param(
+            SAVING, look(NODE_0_WITH_PARITY, status(1)), (39, set(), [(1, 1, [1])]), id="a node with empty memory writes its own share"
+        ),
+        pytest.param(
+            SAVING,
+            look(NODE_0_WITH_PARITY, status(1, active_nodes_hash=7)),
+            (ChangeActiveNodes((0, 1)),),
+            id="a node must first learn which nodes are active",
+        ),
+        pytest.param(
+            SAVING,
+            look(NODE_0_WITHOUT_PARITY, status(1, own_snapshots=(held(1, 40, shared=False),))),
+            (40, set(), [(1, 1, [1])]),
+            id="a node repairs its damaged snapshot",
+        ),
     ],
 )
-def test_what_is_saved_and_by_whom(before: Group, seen: GroupObservation, expected: Any) -> None:
+def test_the_final_save_rebuilds_a_missing_share_from_parity_or_copies(before: Group, seen: GroupObservation, expected: Any) -> None:
     assert summary(save(before, seen, NOW)) == expected
 
 
@@ -91,7 +120,7 @@ def test_each_absent_node_has_another_stand_in() -> None:
 
 
 def test_a_job_that_succeeds_says_that_its_checkpoint_lacks_the_last_step() -> None:
-    after = decide_group(group(Saving(NOW - 10, SUCCESS), checkpoints=(committed(39),)), look(MIRRORS, LEFT), NOW).group
+    after = decide_group(group(Saving(NOW - 10, SUCCESS), checkpoints=(committed(39),)), look(NODE_0_WITH_PARITY, LEFT), NOW).group
     assert (after.ending.outcome, after.ending.unsaved) == (Outcome.SUCCEEDED, f"{GONE}, so the newest checkpoint has step 39")
     assert after.ending.unsaved in after.ending.message
 
@@ -109,7 +138,7 @@ def test_only_a_stall_limits_a_write(idle_s: float, expected: Any) -> None:
     began = NOW - 2 * SAVE_STALL_S
     before = group(Saving(began, SUCCESS), end_request=replace(END, at=began, grace_s=0.0))
     writer = status(1, own_snapshots=(held(1, 40),), transfer_idle_s=idle_s)
-    seen = look(BARE, writer, tasks=frozenset({SaveCheckpoint(GENERATION, 40, True)}))
+    seen = look(NODE_0_WITHOUT_PARITY, writer, tasks=frozenset({SaveCheckpoint(GENERATION, 40, True)}))
     assert save(before, seen, NOW) == expected
 
 
@@ -117,12 +146,12 @@ def test_only_a_stall_limits_a_write(idle_s: float, expected: Any) -> None:
     ("state", "other", "reason"),
     [
         pytest.param(Gathering(NOW - 901, Need.NODES), replace(LEFT, ranks_ended_by=NOW), "NodeLost", id="no replacement is free"),
-        pytest.param(Stopping(LATE), AWAY, "NodeLost", id="an agent does not return"),
+        pytest.param(Stopping(LATE), LONG_DEAD_AGENT, "NodeLost", id="an agent does not return"),
         pytest.param(Stopping(NOW - STOP_LIMIT_S - 1), STUCK, "NodeLost", id="a node does not stop"),
     ],
 )
 def test_a_group_that_gives_up_on_a_node_saves_without_waiting_again(state: State, other: Any, reason: str) -> None:
-    seen, before = look(MIRRORS, other), group(state, started_at=NOW - 1000, recovery=recovery())
+    seen, before = look(NODE_0_WITH_PARITY, other), group(state, started_at=NOW - 1000, recovery=recovery())
     lost = decide_group(before, seen, NOW).group
     assert (type(lost.state), lost.ending.outcome, lost.ending.reason, lost.generation.number) == (
         Saving,
@@ -130,7 +159,7 @@ def test_a_group_that_gives_up_on_a_node_saves_without_waiting_again(state: Stat
         reason,
         GENERATION,
     )
-    assert summary(decide_group(lost, seen, NOW).actions) == STANDS_IN
+    assert summary(decide_group(lost, seen, NOW).actions) == NODE_0_SAVES_BOTH_SHARES
 
 
 def test_the_last_report_of_a_lost_node_does_not_hide_the_progress_of_an_older_step() -> None:
@@ -142,4 +171,4 @@ def test_the_last_report_of_a_lost_node_does_not_hide_the_progress_of_an_older_s
 def test_only_a_job_that_ends_for_good_holds_its_nodes_to_read_its_checkpoint_back(will_resume: bool, expected: Any) -> None:
     request = EndRequest(at=NOW - 20, grace_s=30, save=True, will_resume=will_resume)
     saved = replace(SAVING.with_inventory(checkpoints=(committed(40),)), end_request=request)
-    assert save(saved, look(BARE, status(1, own_snapshots=(held(1, 40),))), NOW) == expected
+    assert save(saved, look(NODE_0_WITHOUT_PARITY, status(1, own_snapshots=(held(1, 40),))), NOW) == expected

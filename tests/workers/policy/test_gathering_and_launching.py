@@ -104,9 +104,9 @@ def warming(since: float = NOW - 10, **changes: Any) -> Group:
             (),
             "CannotStart",
             None,
-            id="never warm",
+            id="a launcher never gets ready",
         ),
-        pytest.param(warming(), look(status(0), SILENT), Gathering, (), "WaitingForAgents", NOW + 1, id="no word yet"),
+        pytest.param(warming(), look(status(0), SILENT), Gathering, (), "WaitingForAgents", NOW + 1, id="an agent has not answered yet"),
         pytest.param(
             group(Restoring(NOW - 10)),
             look(status(0), status(1, stopped=False)),
@@ -128,8 +128,11 @@ def test_a_start_waits_for_agents_and_launchers(
 @pytest.mark.parametrize(
     "seen",
     [
-        pytest.param(idle(catalog=(), past_generation=7), id="storage knows later ones"),
-        pytest.param(look(status(0, own_snapshots=(replace(held(0, 40), generation=7),)), status(1), catalog=()), id="snapshots do"),
+        pytest.param(idle(catalog=(), past_generation=7), id="storage has a later generation"),
+        pytest.param(
+            look(status(0, own_snapshots=(replace(held(0, 40), generation=7),)), status(1), catalog=()),
+            id="a snapshot has a later generation",
+        ),
     ],
 )
 def test_generation_numbers_never_start_over(seen: GroupObservation) -> None:
@@ -137,7 +140,7 @@ def test_generation_numbers_never_start_over(seen: GroupObservation) -> None:
     assert decide_group(group(Restoring(NOW - 10), generation=-1, best_step=None), seen, NOW).group.generation.number == 8
 
 
-def test_first_generation_of_a_later_attempt_counts_on() -> None:
+def test_a_later_attempt_continues_the_generation_numbers() -> None:
     fresh = new_group(spec(first_generation=7, prior_best_step=40), NOW - 1)
     decision = decide_group(fresh, look(status(0, generation=6), status(1, generation=6), catalog=()), NOW)
     assert decision.actions == (LaunchGeneration(7, NOTHING, 41),)
@@ -212,7 +215,7 @@ def test_a_launch_is_repeated_until_a_node_fails_or_time_is_up(
     assert [i.cause for i in decision.group.history.incidents] == ([cause] if cause else [])
 
 
-def test_launched_everywhere_is_training() -> None:
+def test_a_group_enters_training_once_all_nodes_have_launched() -> None:
     ranks = [rank(n, generation=NEXT, new_step_at=None, step=None, step_at=None, started_at=NOW) for n in (0, 1)]
     seen = look(*(status(r.node_index, r, generation=NEXT) for r in ranks))
     decision = decide_group(group(Launching(NOW - 10), generation=NEXT, restore=MEMORY_40), seen, NOW)

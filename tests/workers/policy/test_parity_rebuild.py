@@ -24,35 +24,41 @@ def node(index: int, steps: tuple[int, ...] = (39, 40), parity: tuple[int, ...] 
     return status(index, own_snapshots=holdings, parity=covered, peer_address=PORTS[index], fetch=FetchStatus())
 
 
-def new(index: int) -> AgentStatus:
+def empty_node(index: int) -> AgentStatus:
     return node(index, (), ())
 
 
-def six(*changed: AgentStatus) -> list[AgentStatus]:
+def six_nodes(*changed: AgentStatus) -> list[AgentStatus]:
     return list(({index: node(index) for index in range(6)} | {one.index: one for one in changed}).values())
 
 
 @pytest.mark.parametrize(
     ("nodes", "step"),
     [
-        pytest.param(six(new(0)), 39, id="one node"),
-        pytest.param(six(new(0), new(1)), 39, id="one node of each group"),
-        pytest.param(six(new(0), node(2, parity=(39, 40)), node(4, parity=(39, 40))), 40, id="its group has finished the newer step"),
-        pytest.param(six(new(0), node(2, parity=(39, 40))), 39, id="only one holder has"),
-        pytest.param(six(new(0), new(2)), None, id="two nodes of a group"),
-        pytest.param(six(new(0), node(2, parity=())), None, id="a holder lacks its parity"),
-        pytest.param(six(new(0), node(2, steps=(40,))), None, id="a holder lacks its own part"),
-        pytest.param(six(new(0), replace(node(2, steps=()), copies=(SnapshotCopy(2, 39, True, 6),))), 39, id="it has that as a copy"),
+        pytest.param(six_nodes(empty_node(0)), 39, id="one node is lost"),
+        pytest.param(six_nodes(empty_node(0), empty_node(1)), 39, id="one node of each parity group is lost"),
+        pytest.param(
+            six_nodes(empty_node(0), node(2, parity=(39, 40)), node(4, parity=(39, 40))), 40, id="all holders have parity of the newer step"
+        ),
+        pytest.param(six_nodes(empty_node(0), node(2, parity=(39, 40))), 39, id="only one holder has parity of the newer step"),
+        pytest.param(six_nodes(empty_node(0), empty_node(2)), None, id="two nodes of a parity group are lost"),
+        pytest.param(six_nodes(empty_node(0), node(2, parity=())), None, id="a holder lacks its parity"),
+        pytest.param(six_nodes(empty_node(0), node(2, steps=(40,))), None, id="a holder lacks its own part"),
+        pytest.param(
+            six_nodes(empty_node(0), replace(node(2, steps=()), copies=(SnapshotCopy(2, 39, True, 6),))),
+            39,
+            id="a holder has its own part only as a copy",
+        ),
     ],
 )
-def test_newest_step_that_parity_completes(nodes: list[AgentStatus], step: int | None) -> None:
+def test_a_restore_takes_the_newest_step_that_parity_can_rebuild(nodes: list[AgentStatus], step: int | None) -> None:
     restore = find_state_in_memory(group(Restoring(NOW - 10), given=spec(6)), look(*nodes))
     assert restore == (step and RestoreOrder(Source.PEER, step, pending=True))
 
 
 def test_a_rank_gets_its_parity_as_a_source_also_if_its_own_part_seems_valid() -> None:
     launched = group(Launching(NOW - 10), given=spec(6), restore=RestoreOrder(Source.PEER, 39, pending=True))
-    plan = plan_fetches(launched, look(*six(new(0))))
+    plan = plan_fetches(launched, look(*six_nodes(empty_node(0))))
     assert plan[0][0].own == (RebuildPlan((PORTS[4], C), ((2, C), (4, PORTS[4]))),)
     assert [len(plan[index][0].own) for index in range(6)] == [1, 1, 0, 1, 0, 1]
 
@@ -64,7 +70,11 @@ def test_a_mirror_needs_no_other_rank_and_stripes_of_other_groups_do_not_mix() -
 
 
 @pytest.mark.parametrize(
-    ("lost", "why"), [(six(new(0), new(2)), "Two nodes that back each other up"), (six(new(0), node(2, parity=())), "That state")]
+    ("lost", "why"),
+    [
+        (six_nodes(empty_node(0), empty_node(2)), "Two nodes that back each other up"),
+        (six_nodes(empty_node(0), node(2, parity=())), "That state"),
+    ],
 )
 def test_the_event_says_why_parity_did_not_help(lost: list[AgentStatus], why: str) -> None:
     (event,) = report_lost_state(
@@ -75,7 +85,7 @@ def test_the_event_says_why_parity_did_not_help(lost: list[AgentStatus], why: st
 
 def test_the_event_does_not_name_a_survivor_that_had_not_copied_the_newest_step() -> None:
     """The safe step is that of the checkpoint."""
-    nodes = six(new(0), new(2), node(1, steps=(39,)))
+    nodes = six_nodes(empty_node(0), empty_node(2), node(1, steps=(39,)))
     seen = look(
         *(replace(one, own_snapshots=tuple(replace(h, step=42) if h.step == 40 else h for h in one.own_snapshots)) for one in nodes)
     )

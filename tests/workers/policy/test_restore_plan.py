@@ -39,51 +39,59 @@ def node(index: int, *holdings: Any, copies: tuple[tuple[int, int], ...] = (), k
     return status(index, own_snapshots=holdings, copies=all_copies, **changes)
 
 
-def large(rank: int, step: int) -> Any:
+def unverified(rank: int, step: int) -> Any:
     return replace(held(rank, step), verified=False)
 
 
-def memory(step: int, pending: bool = False) -> RestoreOrder:
+def from_memory(step: int, pending: bool = False) -> RestoreOrder:
     return RestoreOrder(Source.MEMORY, step, pending=pending)
 
 
-def peer(step: int) -> RestoreOrder:
+def from_peers(step: int) -> RestoreOrder:
     return RestoreOrder(Source.PEER, step, pending=True)
 
 
 # Node 1 has lost everything. Node 0 has received rank 1's own state of step 20.
-WIPED = look(node(0, held(0, 20), held(0, 40), copies=((1, 20),)), node(1))
-REPAIR = look(node(0, held(0, 40, shared=False), held(0, 39)), node(1, held(1, 40), held(1, 39)))
-LARGE = look(node(0, large(0, 39), large(0, 40)), node(1, large(1, 39), large(1, 40)))
+NODE_1_WIPED = look(node(0, held(0, 20), held(0, 40), copies=((1, 20),)), node(1))
+SHARED_PART_DAMAGED = look(node(0, held(0, 40, shared=False), held(0, 39)), node(1, held(1, 40), held(1, 39)))
+UNVERIFIED = look(node(0, unverified(0, 39), unverified(0, 40)), node(1, unverified(1, 39), unverified(1, 40)))
 
 
 @pytest.mark.parametrize(
     ("seen", "restore"),
     [
-        pytest.param(with_memory((39, 40), (39, 40)), memory(40), id="whole in memory"),
-        pytest.param(LARGE, memory(40, pending=True), id="not verified yet"),
-        pytest.param(look(node(0, large(0, 30), large(0, 40)), node(1, large(1, 30))), memory(30, True), id="only some have the newer one"),
-        pytest.param(look(node(0, held(0, 40, shared=False)), node(1, held(1, 40))), peer(40), id="a shared part is damaged"),
-        pytest.param(REPAIR, peer(40), id="repair before the step that is whole"),
+        pytest.param(with_memory((39, 40), (39, 40)), from_memory(40), id="whole in memory"),
+        pytest.param(UNVERIFIED, from_memory(40, pending=True), id="not verified yet"),
+        pytest.param(
+            look(node(0, unverified(0, 30), unverified(0, 40)), node(1, unverified(1, 30))),
+            from_memory(30, True),
+            id="only some have the newer one",
+        ),
+        pytest.param(look(node(0, held(0, 40, shared=False)), node(1, held(1, 40))), from_peers(40), id="a shared part is damaged"),
+        pytest.param(SHARED_PART_DAMAGED, from_peers(40), id="repair before the step that is whole"),
         pytest.param(look(node(0, held(0, 40, own=False)), node(1, held(1, 40))), None, id="no node has a rank's own state"),
         pytest.param(look(node(0, held(0, 40, shared=False)), node(1, held(1, 40, shared=False))), None, id="all replicas are damaged"),
         pytest.param(
-            look(node(0, held(0, 40, own=False), held(0, 39)), node(1, held(1, 40), held(1, 39))), memory(39), id="the step before is whole"
+            look(node(0, held(0, 40, own=False), held(0, 39)), node(1, held(1, 40), held(1, 39))),
+            from_memory(39),
+            id="the step before is whole",
         ),
-        pytest.param(WIPED, peer(20), id="a node lost its memory"),
-        pytest.param(look(node(0, kept=(20, 40), copies=((1, 20),)), node(1, kept=(20,))), peer(20), id="only copies"),
+        pytest.param(NODE_1_WIPED, from_peers(20), id="a node lost its memory"),
+        pytest.param(look(node(0, kept=(20, 40), copies=((1, 20),)), node(1, kept=(20,))), from_peers(20), id="only copies"),
         pytest.param(look(node(0, held(0, 40), kept=(40,)), node(1, held(1, 39))), None, id="no neighbor has it"),
-        pytest.param(look(node(0, kept=(20,), copies=((1, 20),)), AgentObservation(1, None)), peer(20), id="the agent said nothing yet"),
+        pytest.param(
+            look(node(0, kept=(20,), copies=((1, 20),)), AgentObservation(1, None)), from_peers(20), id="the agent said nothing yet"
+        ),
         pytest.param(idle(), None, id="no memory"),
     ],
 )
-def test_what_nodes_can_make_whole_together(seen: GroupObservation, restore: RestoreOrder | None) -> None:
+def test_a_restore_takes_the_newest_step_that_the_nodes_can_assemble(seen: GroupObservation, restore: RestoreOrder | None) -> None:
     assert find_state_in_memory(group(Restoring(NOW - 10)), seen) == restore
 
 
 def plan(*agents: AgentStatus, **changes: Any) -> dict[int, tuple[FetchPlan, ...]]:
     seen = look(*(replace(a, peer_address=port(a.index), fetch=a.fetch or FetchStatus()) for a in agents))
-    return plan_fetches(group(Launching(NOW - 10), given=spec(len(agents), **changes), restore=peer(40)), seen)
+    return plan_fetches(group(Launching(NOW - 10), given=spec(len(agents), **changes), restore=from_peers(40)), seen)
 
 
 def port(index: int) -> PeerAddress:
@@ -113,7 +121,7 @@ def test_ranks_of_the_same_local_number_stand_in_for_each_other() -> None:
 
 
 def test_a_resize_loses_no_old_rank_if_one_node_is_done_before_the_other_gets_its_order() -> None:
-    before = group(Launching(NOW - 10), given=spec(2), restore=replace(peer(40), world_size=8))
+    before = group(Launching(NOW - 10), given=spec(2), restore=replace(from_peers(40), world_size=8))
     waiting = [status(index, copies=(SnapshotCopy(index, 40, True, 8),), fetch=FetchStatus()) for index in (0, 1)]
     first = [fetch.rank for fetch in plan_fetches(before, look(*waiting))[1]]
     done = status(1, copies=tuple(SnapshotCopy(rank, 40, rank == 1, 8) for rank in first), fetch=FetchStatus(done=True))
@@ -121,7 +129,7 @@ def test_a_resize_loses_no_old_rank_if_one_node_is_done_before_the_other_gets_it
     assert sorted(first + second) == [*range(8)]
 
 
-def test_a_node_asks_a_few_of_those_after_it() -> None:
+def test_a_node_fetches_from_the_next_few_nodes_with_a_valid_snapshot() -> None:
     fetches = plan(*(status(i, own_snapshots=(held(i, 40, shared=i not in (61, 62)),)) for i in range(64)))
     assert [[h.node for h in fetches[index][0].shared] for index in (61, 62)] == [[63, *range(SOURCES - 1)]] * 2
 
@@ -129,34 +137,41 @@ def test_a_node_asks_a_few_of_those_after_it() -> None:
 @pytest.mark.parametrize(
     ("seen", "changes", "state", "actions", "reason"),
     [
-        pytest.param(REPAIR, {}, Launching, (LaunchGeneration(4, peer(40), 41),), "Launching", id="repair"),
         pytest.param(
-            LARGE,
-            {"unfetchable_steps": (40,)},
+            SHARED_PART_DAMAGED,
+            {},
             Launching,
-            (LaunchGeneration(4, memory(39, True), 41),),
+            (LaunchGeneration(4, from_peers(40), 41),),
             "Launching",
-            id="it was damaged",
+            id="a damaged part is fetched from a peer",
         ),
         pytest.param(
-            REPAIR,
+            UNVERIFIED,
+            {"unfetchable_steps": (40,)},
+            Launching,
+            (LaunchGeneration(4, from_memory(39, True), 41),),
+            "Launching",
+            id="an unverified step turned out damaged",
+        ),
+        pytest.param(
+            SHARED_PART_DAMAGED,
             {"unfetchable_steps": (40,)},
             Launching,
             (LaunchGeneration(4, RestoreOrder(Source.MEMORY, 39), 41),),
             "Launching",
             id="the repair failed before",
         ),
-        pytest.param(WIPED, {}, Launching, (LaunchGeneration(4, peer(20), 41),), "Launching", id="from the neighbor"),
+        pytest.param(NODE_1_WIPED, {}, Launching, (LaunchGeneration(4, from_peers(20), 41),), "Launching", id="from the neighbor"),
         pytest.param(
-            WIPED,
+            NODE_1_WIPED,
             {"checkpoints": (committed(20),)},
             Launching,
-            (LaunchGeneration(4, peer(20), 41),),
+            (LaunchGeneration(4, from_peers(20), 41),),
             "Launching",
-            id="tie",
+            id="a peer wins a tie with storage",
         ),
         pytest.param(
-            WIPED,
+            NODE_1_WIPED,
             {"checkpoints": (committed(30),)},
             Restoring,
             (ReadCatalog(NOW - 10),),
@@ -164,7 +179,7 @@ def test_a_node_asks_a_few_of_those_after_it() -> None:
             id="storage may be newer",
         ),
         pytest.param(
-            look(*(a.status for a in WIPED.agents if a.status), catalog=(found(30), found(20))),
+            look(*(a.status for a in NODE_1_WIPED.agents if a.status), catalog=(found(30), found(20))),
             {"checkpoints": (committed(30),)},
             Restoring,
             (StageCheckpoint(found(30).url),),
@@ -172,15 +187,15 @@ def test_a_node_asks_a_few_of_those_after_it() -> None:
             id="storage is newer",
         ),
         pytest.param(
-            look(*(a.status for a in WIPED.agents if a.status), catalog=(found(30, "torn"), found(10))),
+            look(*(a.status for a in NODE_1_WIPED.agents if a.status), catalog=(found(30, "torn"), found(10))),
             {"checkpoints": (committed(30),)},
             Launching,
-            (LaunchGeneration(4, peer(20), 41),),
+            (LaunchGeneration(4, from_peers(20), 41),),
             "Launching",
             id="the newer one in storage is torn",
         ),
         pytest.param(
-            look(*(a.status for a in WIPED.agents if a.status), catalog=(found(10),)),
+            look(*(a.status for a in NODE_1_WIPED.agents if a.status), catalog=(found(10),)),
             {"unfetchable_steps": (20,)},
             Restoring,
             (StageCheckpoint(found(10).url),),
@@ -218,9 +233,9 @@ def test_an_event_names_the_ranks_whose_state_is_gone(steps: tuple[tuple[int, ..
             (LaunchGeneration(4, RestoreOrder(Source.MEMORY, 20), 41),),
         ),
         (
-            look(*(a.status for a in WIPED.agents if a.status), catalog_problem="EIO"),
+            look(*(a.status for a in NODE_1_WIPED.agents if a.status), catalog_problem="EIO"),
             Launching,
-            (LaunchGeneration(4, peer(20), 41),),
+            (LaunchGeneration(4, from_peers(20), 41),),
         ),
     ],
 )

@@ -16,7 +16,7 @@ from workers.policy.model.group import Group
 from workers.policy.model.states import Restoring
 
 
-def keep_after(count: int, group: Group = TRAINS, ruined_from: int = 10**9) -> list[int]:
+def steps_kept_after(count: int, group: Group = TRAINS, ruined_from: int = 10**9) -> list[int]:
     """Return the steps in storage after ``count`` checkpoints of a job with ``keep_last: 3``."""
     stored: list[CatalogEntry] = []
     for step in range(1, count + 1):
@@ -27,33 +27,33 @@ def keep_after(count: int, group: Group = TRAINS, ruined_from: int = 10**9) -> l
 
 
 @pytest.mark.parametrize(("ruined_from", "steps"), [(11, [50, 49, 10]), (1, [50, 49, 48])])
-def test_ruined_ones_do_not_push_out_the_last_good_one(ruined_from: int, steps: list[int]) -> None:
-    assert keep_after(50, ruined_from=ruined_from) == steps
+def test_checkpoints_with_nan_do_not_push_out_the_last_good_one(ruined_from: int, steps: list[int]) -> None:
+    assert steps_kept_after(50, ruined_from=ruined_from) == steps
 
 
-def test_the_one_before_the_newest_alarm_counts_toward_keep_last() -> None:
+def test_the_checkpoint_before_the_newest_alarm_counts_toward_keep_last() -> None:
     group = keep_good_checkpoint(keep_good_checkpoint(TRAINS, 5), 20)
-    assert keep_after(50, group) == [50, 49, 20]
+    assert steps_kept_after(50, group) == [50, 49, 20]
 
 
-def test_newer_ones_than_the_verified_one_stay() -> None:
+def test_checkpoints_newer_than_the_verified_one_stay() -> None:
     stored = [found(step) for step in range(7, 0, -1)]
     assert plan_pruning(TRAINS, found(5).url, stored) == (found(1).url, found(2).url)
 
 
-def test_a_damaged_one_does_not_count() -> None:
+def test_a_damaged_checkpoint_does_not_count_toward_keep_last() -> None:
     group = TRAINS.with_check_result(NOW, found(4).url, "wrong checksum")
     stored = [found(step) for step in range(5, 0, -1)]
     assert plan_pruning(group, found(5).url, stored) == (found(1).url, found(4).url)
 
 
 @pytest.mark.parametrize(("verified", "gone"), [(40, ()), (20, (found(40).url,))])
-def test_abandoned_ones_go_once_a_good_one_is_verified(verified: int, gone: tuple[str, ...]) -> None:
+def test_abandoned_checkpoints_go_once_a_good_one_is_verified(verified: int, gone: tuple[str, ...]) -> None:
     assert plan_pruning(abandon_states(TRAINS, FailureCause.NON_FINITE, 30, 31), found(verified).url, [found(40), found(20)]) == gone
 
 
-def test_the_one_that_the_nodes_read_stays() -> None:
-    assert keep_after(50, TRAINS.enter(Restoring(NOW, STORAGE_30))) == [50, 49, 48, 30]
+def test_the_checkpoint_that_is_being_restored_stays() -> None:
+    assert steps_kept_after(50, TRAINS.enter(Restoring(NOW, STORAGE_30))) == [50, 49, 48, 30]
 
 
 def test_a_failed_write_repeats_a_failed_read_back_so_that_full_storage_gets_pruned() -> None:

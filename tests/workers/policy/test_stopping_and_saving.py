@@ -63,7 +63,7 @@ from workers.policy.model.group_state import EndRequest
 from workers.policy.model.observation import AgentObservation, GroupObservation
 from workers.policy.model.states import Ended, Ending, Gathering, Launching, Need, Restoring, Saving, State, Stopping, Terminating
 
-GONE = replace(DIED, missing_since=LATE)
+LONG_DEAD_AGENT = replace(DIED, missing_since=LATE)
 UNKILLABLE = replace(STUCK, stopped=True, fenced_generation=GENERATION)
 SLOW = look(status(0), status(1, stopped=False))
 LAUNCH = (LaunchGeneration(GENERATION + 1, RestoreOrder(Source.MEMORY, 40), 41),)
@@ -74,10 +74,10 @@ LAUNCH = (LaunchGeneration(GENERATION + 1, RestoreOrder(Source.MEMORY, 40), 41),
     [
         pytest.param(ranks_seen(rank(0), ended(1, -9)), NOW - 1, Stopping, STOP, "StoppingRanks", id="one lives"),
         pytest.param(look(status(0), DIED), NOW - 1, Stopping, STOP, "StoppingRanks", id="dead agent awaited"),
-        pytest.param(look(status(0), DIED), LATE, Stopping, STOP, "StoppingRanks", id="it has died only now"),
-        pytest.param(look(status(0), GONE), LATE, Ended, (), "NodeLost", id="dead agent does not return"),
-        pytest.param(look(status(0), UNKILLABLE), NOW - 1, Gathering, STOP, "WaitingForProcesses", id="stuck, for now"),
-        pytest.param(SLOW, LATE, Stopping, STOP, "StoppingRanks", id="slow survey"),
+        pytest.param(look(status(0), DIED), LATE, Stopping, STOP, "StoppingRanks", id="an agent dies late in the stop"),
+        pytest.param(look(status(0), LONG_DEAD_AGENT), LATE, Ended, (), "NodeLost", id="dead agent does not return"),
+        pytest.param(look(status(0), UNKILLABLE), NOW - 1, Gathering, STOP, "WaitingForProcesses", id="a process survives SIGKILL"),
+        pytest.param(SLOW, LATE, Stopping, STOP, "StoppingRanks", id="a node is slow to confirm its stop"),
         pytest.param(idle(ready=False, catalog=()), NOW - 1, Gathering, (), "WaitingForLaunchers", id="launchers warm up"),
         pytest.param(look(*LEFT_40), NOW - 1, Launching, LAUNCH, "Launching", id="all stopped"),
     ],
@@ -118,7 +118,9 @@ def test_a_success_stands_whatever_happens_to_its_save(
         (ranks_seen(ended(0), ended(1), end_request=END), Stopping, STOP, "Completed"),
     ],
 )
-def test_end_of_a_group_that_trains(seen: GroupObservation, state: type[State], actions: Any, reason: str) -> None:
+def test_an_end_request_starts_the_grace_period_unless_all_ranks_have_finished(
+    seen: GroupObservation, state: type[State], actions: Any, reason: str
+) -> None:
     assert summarize(decide_group(TRAINS, seen, NOW)) == (state, actions, reason)
 
 
@@ -163,7 +165,7 @@ def test_end_of_a_group_that_trains(seen: GroupObservation, state: type[State], 
             STOP,
             "StoppingRanks",
             NOW + 1,
-            id="it is over",
+            id="the grace period is over",
         ),
         pytest.param(
             ranks_seen(ended(0, -15, signaled_by_us=True), ended(1, 0, signaled_by_us=True)),
@@ -204,7 +206,7 @@ def test_zero_grace_kills_at_once() -> None:
     assert summarize(decide_group(first.group, seen, NOW)) == (Stopping, STOP, "Cancelled")
 
 
-KEEP = EndRequest(NOW - 31, 30.0, save=True)
+END_WITH_SAVE = EndRequest(NOW - 31, 30.0, save=True)
 BOTH_ENDED = (ended(0, -15, signaled_by_us=True), ended(1, 0, signaled_by_us=True))
 
 AT_40 = CheckpointRecord("job-x", 1, GENERATION, 40, "/c/40", 1, 1, 2, NOW, 0.1)
@@ -219,7 +221,7 @@ AT_40 = CheckpointRecord("job-x", 1, GENERATION, 40, "/c/40", 1, 1, 2, NOW, 0.1)
             Stopping,
             STOP,
             "StoppingRanks",
-            id="grace",
+            id="the grace period is over",
         ),
         pytest.param(group(Terminating(NOW - 10)), ranks_seen(*BOTH_ENDED), Stopping, STOP, "StoppingRanks", id="all ended"),
         pytest.param(
@@ -228,7 +230,7 @@ AT_40 = CheckpointRecord("job-x", 1, GENERATION, 40, "/c/40", 1, 1, 2, NOW, 0.1)
             Saving,
             SAVE,
             "WritingFinalCheckpoint",
-            id="recovers",
+            id="during a recovery",
         ),
         pytest.param(
             group(Gathering(NOW - 10, Need.LAUNCHERS)), look(*LEFT_40), Saving, SAVE, "WritingFinalCheckpoint", id="agents came back"
@@ -239,13 +241,22 @@ AT_40 = CheckpointRecord("job-x", 1, GENERATION, 40, "/c/40", 1, 1, 2, NOW, 0.1)
             Ended,
             (),
             "Cancelled",
-            id="goes back behind it",
+            id="a rollback has abandoned the state",
         ),
         pytest.param(
             group(Gathering(NOW - 10, Need.LAUNCHERS), generation=-1), idle(ready=False), Ended, (), "Cancelled", id="nothing ran yet"
         ),
-        pytest.param(group(Saving(NOW - 10, SUCCESS)), look(*LEFT_40), Saving, SAVE, "WritingFinalCheckpoint", id="it succeeds"),
-        pytest.param(group(Saving(NOW - 10, ON_REQUEST)), look(*LEFT_40), Saving, SAVE, "WritingFinalCheckpoint", id="it lasts"),
+        pytest.param(
+            group(Saving(NOW - 10, SUCCESS)),
+            look(*LEFT_40),
+            Saving,
+            SAVE,
+            "WritingFinalCheckpoint",
+            id="the job is already saving after its success",
+        ),
+        pytest.param(
+            group(Saving(NOW - 10, ON_REQUEST)), look(*LEFT_40), Saving, SAVE, "WritingFinalCheckpoint", id="the save is under way"
+        ),
         pytest.param(group(Saving(NOW - 10, ON_REQUEST)), idle(), Ended, (), "Cancelled", id="nothing to save"),
         pytest.param(
             group(Saving(NOW - 10, ON_REQUEST)),
@@ -255,31 +266,35 @@ AT_40 = CheckpointRecord("job-x", 1, GENERATION, 40, "/c/40", 1, 1, 2, NOW, 0.1)
             "WritingFinalCheckpoint",
             id="an agent is awaited",
         ),
-        pytest.param(group(Saving(LATE, ON_REQUEST)), look(status(0), GONE), Ended, (), "Cancelled", id="it does not return"),
-        pytest.param(group(Saving(NOW - SAVE_STALL_S - 1, ON_REQUEST)), look(*LEFT_40), Ended, (), "Cancelled", id="too slow"),
+        pytest.param(
+            group(Saving(LATE, ON_REQUEST)), look(status(0), LONG_DEAD_AGENT), Ended, (), "Cancelled", id="a dead agent does not return"
+        ),
+        pytest.param(group(Saving(NOW - SAVE_STALL_S - 1, ON_REQUEST)), look(*LEFT_40), Ended, (), "Cancelled", id="the save stalls"),
     ],
 )
-def test_end_with_the_state_saved(before: Group, seen: GroupObservation, state: type[State], actions: Any, reason: str) -> None:
-    decision = decide_group(replace(before, end_request=KEEP), seen, NOW)
+def test_an_end_request_that_saves_stops_the_ranks_and_saves_what_it_can(
+    before: Group, seen: GroupObservation, state: type[State], actions: Any, reason: str
+) -> None:
+    decision = decide_group(replace(before, end_request=END_WITH_SAVE), seen, NOW)
     assert short(decision) == (state, actions, reason)
     assert outcome_of(decision.group) is (Outcome.SUCCEEDED if before.is_finishing else Outcome.STOPPED)
     assert decision.group.ending.save is (state is not Ended)
 
 
-FAILS = decide_group(TRAINS, ranks_seen(rank(0), RAISED), NOW).group
-SAVES = decide_group(FAILS, look(*LEFT_40), NOW).group
+STOPPING_AFTER_ERROR = decide_group(TRAINS, ranks_seen(rank(0), RAISED), NOW).group
+SAVING_AFTER_ERROR = decide_group(STOPPING_AFTER_ERROR, look(*LEFT_40), NOW).group
 
 
 @pytest.mark.parametrize(
     ("before", "seen", "state", "actions", "unsaved"),
     [
-        pytest.param(FAILS, ranks_seen(rank(0), RAISED), Stopping, STOP, None, id="ranks end first"),
-        pytest.param(FAILS, look(*LEFT_40), Saving, SAVE, None, id="then it saves"),
-        pytest.param(FAILS, look(*LEFT_40, end_request=KEEP), Saving, SAVE, None, id="a cancel changes nothing"),
-        pytest.param(FAILS, look(*LEFT_40, end_request=END), Ended, (), None, id="a forced cancel skips it"),
-        pytest.param(SAVES.with_state(problem="full"), look(*LEFT_40), Ended, (), "full", id="storage fails"),
+        pytest.param(STOPPING_AFTER_ERROR, ranks_seen(rank(0), RAISED), Stopping, STOP, None, id="ranks end first"),
+        pytest.param(STOPPING_AFTER_ERROR, look(*LEFT_40), Saving, SAVE, None, id="it saves once the ranks have ended"),
+        pytest.param(STOPPING_AFTER_ERROR, look(*LEFT_40, end_request=END_WITH_SAVE), Saving, SAVE, None, id="a cancel changes nothing"),
+        pytest.param(STOPPING_AFTER_ERROR, look(*LEFT_40, end_request=END), Ended, (), None, id="a forced cancel skips the save"),
+        pytest.param(SAVING_AFTER_ERROR.with_state(problem="full"), look(*LEFT_40), Ended, (), "full", id="storage fails"),
         pytest.param(
-            SAVES.with_state(since=NOW - SAVE_STALL_S - 1),
+            SAVING_AFTER_ERROR.with_state(since=NOW - SAVE_STALL_S - 1),
             look(*LEFT_40),
             Ended,
             (),
@@ -287,9 +302,14 @@ SAVES = decide_group(FAILS, look(*LEFT_40), NOW).group
             id="storage hangs",
         ),
         pytest.param(
-            FAILS, look(LEFT_40[0], replace(UNKILLABLE, own_snapshots=(held(1, 40),))), Saving, SAVE, None, id="a rank cannot be killed"
+            STOPPING_AFTER_ERROR,
+            look(LEFT_40[0], replace(UNKILLABLE, own_snapshots=(held(1, 40),))),
+            Saving,
+            SAVE,
+            None,
+            id="a rank cannot be killed",
         ),
-        pytest.param(SAVES.with_state(since=LATE), look(status(0), STUCK), Ended, (), DID_NOT_STOP, id="a node does not stop"),
+        pytest.param(SAVING_AFTER_ERROR.with_state(since=LATE), look(status(0), STUCK), Ended, (), DID_NOT_STOP, id="a node does not stop"),
         pytest.param(
             TRAINS.with_progress(reports_steps=False),
             ranks_seen(silent(0), ended(1, 1, reports_steps=False, step=None)),
@@ -317,12 +337,12 @@ def test_a_job_that_stops_on_nan_does_not_save_that_state() -> None:
     assert short(decide_group(failed.group, look(*LEFT_40), NOW)) == (Ended, (), "NonFinite")
 
 
-def test_a_later_request_shortens_and_one_that_saves_nothing_stays() -> None:
-    asked = KEEP.merge(EndOrder(60, save=True))
-    assert asked == KEEP
-    assert asked.merge(EndOrder(5, save=False)) == EndRequest(KEEP.at, 5, save=False)
-    assert asked.merge(EndOrder(5, save=False)).merge(EndOrder(30, save=True)) == EndRequest(KEEP.at, 5, save=False)
-    cancelled = decide_group(group(Saving(NOW - 10, ON_REQUEST), end_request=replace(KEEP, save=False)), idle(), NOW)
+def test_a_later_end_request_can_only_shorten_the_grace_period_or_drop_the_save() -> None:
+    asked = END_WITH_SAVE.merge(EndOrder(60, save=True))
+    assert asked == END_WITH_SAVE
+    assert asked.merge(EndOrder(5, save=False)) == EndRequest(END_WITH_SAVE.at, 5, save=False)
+    assert asked.merge(EndOrder(5, save=False)).merge(EndOrder(30, save=True)) == EndRequest(END_WITH_SAVE.at, 5, save=False)
+    cancelled = decide_group(group(Saving(NOW - 10, ON_REQUEST), end_request=replace(END_WITH_SAVE, save=False)), idle(), NOW)
     assert (short(cancelled), cancelled.group.ending.message) == ((Ended, (), "Cancelled"), "ended on request")
 
 
@@ -330,7 +350,7 @@ def fenced(*ranks: RankReport) -> GroupObservation:
     return look(*(status(report.node_index, report, fenced_generation=GENERATION) for report in ranks))
 
 
-CLOSES = group(Stopping(NOW - 10, Ending(Outcome.FAILED, Reason.USER_ERROR, "rank 1 raised", save=False)))
+STOPPING_WITHOUT_SAVE = group(Stopping(NOW - 10, Ending(Outcome.FAILED, Reason.USER_ERROR, "rank 1 raised", save=False)))
 
 
 @pytest.mark.parametrize(
@@ -343,12 +363,16 @@ CLOSES = group(Stopping(NOW - 10, Ending(Outcome.FAILED, Reason.USER_ERROR, "ran
     ],
 )
 def test_an_ending_waits_only_for_nodes_that_respond(seen: GroupObservation, state: type[State], actions: Any, reason: str) -> None:
-    assert short(decide_group(CLOSES, seen, NOW)) == (state, actions, reason)
+    assert short(decide_group(STOPPING_WITHOUT_SAVE, seen, NOW)) == (state, actions, reason)
 
 
 def test_the_end_is_when_the_last_rank_ended() -> None:
-    after = decide_group(CLOSES, fenced(ended(0, -9, NOW - 50), ended(1, 1, NOW - 60)), NOW).group
-    assert (after.ending.ended_at, after.ending.message, after.event_log.events) == (NOW - 50, "rank 1 raised", CLOSES.event_log.events)
+    after = decide_group(STOPPING_WITHOUT_SAVE, fenced(ended(0, -9, NOW - 50), ended(1, 1, NOW - 60)), NOW).group
+    assert (after.ending.ended_at, after.ending.message, after.event_log.events) == (
+        NOW - 50,
+        "rank 1 raised",
+        STOPPING_WITHOUT_SAVE.event_log.events,
+    )
 
 
 @pytest.mark.parametrize("outcome", list(Outcome))
@@ -392,8 +416,8 @@ MEMORY = RestoreOrder(Source.MEMORY, 40)
         (group(Stopping(NOW - 10), recovery=recovery()), idle(catalog=(found(30),))),
         (group(Saving(NOW - 10, SUCCESS)), look(*LEFT_40)),
         (group(Terminating(NOW - 10), end_request=END), ranks_seen(rank(0, signaled_by_us=True), rank(1, signaled_by_us=True))),
-        (CLOSES, ranks_seen(rank(0), RAISED)),
-        (CLOSES, idle()),
+        (STOPPING_WITHOUT_SAVE, ranks_seen(rank(0), RAISED)),
+        (STOPPING_WITHOUT_SAVE, idle()),
     ],
 )
 def test_a_coordinator_that_takes_over_decides_the_same(before: Group, seen: GroupObservation) -> None:

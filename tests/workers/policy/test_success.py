@@ -32,14 +32,16 @@ from workers.policy.model.observation import GroupObservation
 from workers.policy.model.states import Saving, Terminating, Training
 
 TRAINS = group(Training(NOW - 10), has_progressed=True, started_at=NOW - 15)
-LEFT_ALL = (ended(0), ended(1))
+EXITED_RANKS = (ended(0), ended(1))
 
 
 @pytest.mark.parametrize(
-    ("asks", "steps", "missing", "reason", "said_of_it"),
+    ("success_criteria", "steps", "missing", "reason", "message_part"),
     [
         pytest.param({"steps": 40}, (40, 40), None, "Completed", "", id="all steps"),
-        pytest.param({"steps": 41}, (40, 41), None, "Incomplete", "rank 0 only reached step 40 of success.steps = 41", id="short"),
+        pytest.param(
+            {"steps": 41}, (40, 41), None, "Incomplete", "rank 0 only reached step 40 of success.steps = 41", id="one rank is a step short"
+        ),
         pytest.param({"files": ("out.pt",)}, (40, 40), (None, ("out.pt",)), "LookingForFiles", "", id="a node has not looked"),
         pytest.param({"files": ("out.pt",)}, (40, 40), (("out.pt",), ()), "Completed", "", id="a file on one node"),
         pytest.param(
@@ -48,32 +50,32 @@ LEFT_ALL = (ended(0), ended(1))
             (("out.pt", "b"), ("out.pt",)),
             "Incomplete",
             "success.files not found: out.pt",
-            id="none",
+            id="a file is missing on all nodes",
         ),
     ],
 )
 def test_success_may_ask_for_more_than_exit_codes(
-    asks: dict[str, Any], steps: tuple[int, int], missing: Any, reason: str, said_of_it: str
+    success_criteria: dict[str, Any], steps: tuple[int, int], missing: Any, reason: str, message_part: str
 ) -> None:
     by_node = missing or (None, None)
-    seen = look(*(status(n, replace(LEFT_ALL[n], step=steps[n]), missing_files=by_node[n]) for n in (0, 1)))
-    decision = decide_group(replace(TRAINS, spec=spec(**asks)), seen, NOW)
+    seen = look(*(status(n, replace(EXITED_RANKS[n], step=steps[n]), missing_files=by_node[n]) for n in (0, 1)))
+    decision = decide_group(replace(TRAINS, spec=spec(**success_criteria)), seen, NOW)
     assert reason_of(decision) == reason
     if reason == "Incomplete":
-        assert said_of_it in decision.group.ending.message
+        assert message_part in decision.group.ending.message
         incident = decision.group.history.incidents[-1]
         assert (incident.cause, incident.kind, decision.group.ending.outcome) == ("incomplete", FailureClass.USER, Outcome.FAILED)
 
 
 def test_a_resumed_rank_that_had_nothing_left_to_do_is_complete() -> None:
     before = replace(TRAINS, spec=spec(steps=40))
-    seen = ranks_seen(*(replace(r, step=None, restored=40) for r in LEFT_ALL))
+    seen = ranks_seen(*(replace(r, step=None, restored=40) for r in EXITED_RANKS))
     assert reason_of(decide_group(before, seen, NOW)) == "Completed"
 
 
-@pytest.mark.parametrize(("best_step", "asks", "warned"), [(None, {}, True), (40, {}, False), (None, {"files": ("x",)}, False)])
-def test_an_end_without_any_progress_causes_a_warning(best_step: int | None, asks: dict[str, Any], warned: bool) -> None:
-    before = group(Saving(NOW - 10, SUCCESS), best_step=best_step, reports_steps=best_step is not None, given=spec(**asks))
+@pytest.mark.parametrize(("best_step", "success_criteria", "warned"), [(None, {}, True), (40, {}, False), (None, {"files": ("x",)}, False)])
+def test_an_end_without_any_progress_causes_a_warning(best_step: int | None, success_criteria: dict[str, Any], warned: bool) -> None:
+    before = group(Saving(NOW - 10, SUCCESS), best_step=best_step, reports_steps=best_step is not None, given=spec(**success_criteria))
     after = decide_group(before, idle(), NOW)
     assert after.group.ending.outcome == Outcome.SUCCEEDED
     assert ("Notice" in event_reasons(after)) is warned
@@ -130,7 +132,7 @@ DONE = {"phase": RankPhase.DONE}
         pytest.param(
             (rank(0, signaled_by_us=True), ended(1, -15, signaled_by_us=True)),
             "ranks 0, 1 ended without saving",
-            id="one deaf, one ended by the signal",
+            id="one ignores SIGTERM, one dies of it",
         ),
         pytest.param(
             (silent(0, signaled_by_us=True), ended(1, signaled_by_us=True, reports_steps=False)),

@@ -44,7 +44,7 @@ from workers.policy.model.states import State, Stopping, Training
 from workers.policy.recovery.rank_watch import REAL_CAUSE_S
 
 
-def missing(seconds: float, **changes: Any) -> GroupObservation:
+def observe_silent_agent(seconds: float, **changes: Any) -> GroupObservation:
     return look(status(0, rank(0)), AgentObservation(1, status(1, rank(1)), NOW - seconds, **changes))
 
 
@@ -61,11 +61,19 @@ def missing(seconds: float, **changes: Any) -> GroupObservation:
         pytest.param(ranks_seen(VICTIM, KILLED), Stopping, STOP, "signal", id="consequence and cause"),
         pytest.param(look(status(0, rank(0)), DIED), Stopping, STOP, "agent_lost", id="an agent died"),
         pytest.param(look(status(0, rank(0)), status(1, incarnation="new")), Stopping, STOP, "agent_lost", id="an agent was replaced"),
-        pytest.param(missing(AGENT_LOST_S - 0.1), Training, (), "Training", id="an agent missed some beats"),
-        pytest.param(missing(AGENT_LOST_S), Stopping, STOP, "agent_lost", id="an agent missed too many beats, Ray does not know why"),
-        pytest.param(missing(6, alive=True), Training, (), "Training", id="Ray knows of no death: it pauses"),
-        pytest.param(missing(AGENT_PAUSED_S, alive=True), Stopping, STOP, "agent_lost", id="for too long"),
-        pytest.param(missing(0.1, node_lost=True), Stopping, STOP, "node_lost", id="its node has ended, says Ray"),
+        pytest.param(observe_silent_agent(AGENT_LOST_S - 0.1), Training, (), "Training", id="an agent missed some beats"),
+        pytest.param(
+            observe_silent_agent(AGENT_LOST_S), Stopping, STOP, "agent_lost", id="an agent missed too many beats, Ray does not know why"
+        ),
+        pytest.param(observe_silent_agent(6, alive=True), Training, (), "Training", id="an agent that Ray reports alive may pause longer"),
+        pytest.param(
+            observe_silent_agent(AGENT_PAUSED_S, alive=True),
+            Stopping,
+            STOP,
+            "agent_lost",
+            id="an agent that Ray reports alive is silent for too long",
+        ),
+        pytest.param(observe_silent_agent(0.1, node_lost=True), Stopping, STOP, "node_lost", id="its node has ended, says Ray"),
         pytest.param(
             ranks_seen(rank(0, step_at=NOW - 11), rank(1, step_at=NOW - 11)),
             Training,
@@ -89,7 +97,9 @@ def missing(seconds: float, **changes: Any) -> GroupObservation:
         ),
     ],
 )
-def test_which_reports_stop_a_training(seen: GroupObservation, state: type[State], actions: Any, reason: str) -> None:
+def test_training_stops_only_for_success_or_a_failure_with_a_known_cause(
+    seen: GroupObservation, state: type[State], actions: Any, reason: str
+) -> None:
     assert summarize(decide_group(TRAINS, seen, NOW)) == (state, actions, reason)
 
 
@@ -108,7 +118,10 @@ def test_which_reports_stop_a_training(seen: GroupObservation, state: type[State
         (STARTS.with_progress(reports_steps=False), ranks_seen(silent(0)), NOW + 60),
     ],
 )
-def test_when_to_look_again(before: Group, seen: GroupObservation, look_again_at: float | None) -> None:
+def test_the_next_decision_is_scheduled_for_the_nearest_deadline(
+    before: Group, seen: GroupObservation, look_again_at: float | None
+) -> None:
+    """Stacks are due after a silence of 8 s or three steps, whichever is longer, plus a margin of 0.05 s."""
     assert decide_group(before, seen, NOW).look_again_at == (None if look_again_at is None else pytest.approx(look_again_at, abs=1e-3))
 
 
@@ -135,7 +148,7 @@ def test_an_incident_names_cause_rank_node_and_action(
 
 def test_repeated_steps_are_shown_and_may_be_saved() -> None:
     again = change_group(STARTS, restore=RestoreOrder(Source.STORAGE, 20, "/c/20"), best_step=40, recovery=recovery(), started_at=NOW - 99)
-    starting = decide_group(again, ranks_seen(rank(0, step=25, new_step_at=None), rank(1, **FRESH)), NOW).group
+    starting = decide_group(again, ranks_seen(rank(0, step=25, new_step_at=None), rank(1, **NOT_RESTORED)), NOW).group
     assert (starting.is_stepping, describe_phase(starting)[1]) == (False, "waiting for the first new step")
     stepping = decide_group(again, ranks_seen(*(rank(n, step=25, new_step_at=None) for n in (0, 1))), NOW).group
     assert (type(stepping.state), stepping.generation.has_progressed, stepping.is_stepping) == (Training, False, True)
@@ -143,23 +156,23 @@ def test_repeated_steps_are_shown_and_may_be_saved() -> None:
     assert not stepping.with_generation(number=GENERATION + 1).is_stepping
 
 
-READ_AT = {"/c/30": None}
-FRESH = {"restored_at": None, "step": None, "step_at": None, "new_step_at": None}
+STAGED = {"/c/30": None}
+NOT_RESTORED = {"restored_at": None, "step": None, "step_at": None, "new_step_at": None}
 
 
 @pytest.mark.parametrize(
     ("ranks", "freed"),
     [
-        pytest.param((rank(0), rank(1, **FRESH)), False, id="one has not restored"),
-        pytest.param((rank(0, **FRESH), rank(1, **FRESH)), False, id="none has"),
+        pytest.param((rank(0), rank(1, **NOT_RESTORED)), False, id="one has not restored"),
+        pytest.param((rank(0, **NOT_RESTORED), rank(1, **NOT_RESTORED)), False, id="none has restored"),
         pytest.param((rank(0),), False, id="one is not heard of"),
-        pytest.param((rank(0), rank(1, **FRESH | {"restored_at": NOW - 1})), True, id="all have, one without a new step"),
-        pytest.param((rank(0), rank(1, **FRESH | {"first_step_at": NOW - 1})), True, id="one trains without"),
-        pytest.param((rank(0), ended(1, **FRESH)), True, id="one has ended"),
+        pytest.param((rank(0), rank(1, **NOT_RESTORED | {"restored_at": NOW - 1})), True, id="all have restored, one without a new step"),
+        pytest.param((rank(0), rank(1, **NOT_RESTORED | {"first_step_at": NOW - 1})), True, id="one trains without restoring"),
+        pytest.param((rank(0), ended(1, **NOT_RESTORED)), True, id="one has ended"),
     ],
 )
 def test_a_staged_checkpoint_stays_until_all_ranks_have_restored(ranks: tuple[RankReport, ...], freed: bool) -> None:
-    seen = look(*(status(r.node_index, r, staged=READ_AT) for r in ranks))
+    seen = look(*(status(r.node_index, r, staged=STAGED) for r in ranks))
     for before in (TRAINS, STARTS):
         assert (UnstageCheckpoints() in decide_group(before, seen, NOW).actions) is freed
 

@@ -31,14 +31,26 @@ def unready(index: int, kind: FailureClass | None) -> Any:
     ("nodes", "waited", "outcome", "reason", "blamed"),
     [
         pytest.param((status(0), unready(1, USER)), 1, Outcome.FAILED, "UserError", None, id="the code is at fault"),
-        pytest.param((unready(0, None), unready(1, USER)), 1, Outcome.FAILED, "UserError", None, id="other nodes are not awaited then"),
+        pytest.param(
+            (unready(0, None), unready(1, USER)),
+            1,
+            Outcome.FAILED,
+            "UserError",
+            None,
+            id="a fault of the code does not wait for other nodes",
+        ),
         pytest.param((status(0), unready(1, NODE)), 1, Outcome.LOST, "CannotStart", "n1", id="a disk of one node"),
         pytest.param((unready(0, NODE), unready(1, NODE)), 1, Outcome.LOST, "CannotStart", None, id="storage of all"),
         pytest.param((status(0), unready(1, UNKNOWN)), 1, Outcome.LOST, "CannotStart", "n1", id="the launcher of one node"),
         pytest.param((unready(0, UNKNOWN), unready(1, UNKNOWN)), 1, Outcome.FAILED, "UserError", None, id="launchers of all"),
         pytest.param((unready(0, None), unready(1, UNKNOWN)), 1, None, "", None, id="the others may report the same"),
         pytest.param(
-            (unready(0, None), unready(1, UNKNOWN)), PROBLEM_REPORTS_S + 1, Outcome.LOST, "CannotStart", "n1", id="they report nothing"
+            (unready(0, None), unready(1, UNKNOWN)),
+            PROBLEM_REPORTS_S + 1,
+            Outcome.LOST,
+            "CannotStart",
+            "n1",
+            id="the other nodes report nothing in time",
         ),
         pytest.param((unready(0, UNKNOWN),), 1, Outcome.LOST, "CannotStart", "n0", id="the only node: another may do better"),
         pytest.param((status(0), unready(1, None)), 601, Outcome.LOST, "CannotStart", "n1", id="one never warm"),
@@ -46,7 +58,9 @@ def unready(index: int, kind: FailureClass | None) -> Any:
     ],
 )
 @pytest.mark.parametrize("began_with", [None, recovery(blamed_node="n9")])
-def test_who_is_to_blame(nodes: Any, waited: float, outcome: Outcome | None, reason: str, blamed: str | None, began_with: Any) -> None:
+def test_a_failed_start_blames_the_code_one_node_or_no_node(
+    nodes: Any, waited: float, outcome: Outcome | None, reason: str, blamed: str | None, began_with: Any
+) -> None:
     """At the first start, and in the middle of a recovery: the next placement takes the blamed node last."""
     before = group(Gathering(NOW - waited, Need.LAUNCHERS), recovery=began_with, given=spec(nodes=len(nodes)))
     after = decide_group(before, look(*nodes), NOW).group
@@ -75,9 +89,9 @@ def test_a_failed_first_start_is_charged_to_the_infrastructure_budget() -> None:
 @pytest.mark.parametrize(
     ("error", "times", "kind"),
     [
-        pytest.param(OSError(5, "Input/output error"), 2, None, id="for a moment"),
-        pytest.param(OSError(5, "Input/output error"), 9, NODE, id="for good"),
-        pytest.param(UnusableJob("no zip"), 1, USER, id="the code"),
+        pytest.param(OSError(5, "Input/output error"), 2, None, id="a passing I/O error"),
+        pytest.param(OSError(5, "Input/output error"), 9, NODE, id="a lasting I/O error"),
+        pytest.param(UnusableJob("no zip"), 1, USER, id="an unusable bundle"),
     ],
 )
 def test_a_working_directory_that_cannot_be_made_is_tried_again(
@@ -108,11 +122,13 @@ def test_a_working_directory_that_cannot_be_made_is_tried_again(
         pytest.param(2, {}, None, Outcome.FAILED, id="a new job"),
         pytest.param(1, {}, None, Outcome.LOST, id="the mount of one node"),
         pytest.param(2, {}, NOW - 9, Outcome.LOST, id="this attempt has trained"),
-        pytest.param(2, {"first_generation": 1}, None, Outcome.LOST, id="an earlier attempt has"),
+        pytest.param(2, {"first_generation": 1}, None, Outcome.LOST, id="an earlier attempt has trained"),
         pytest.param(2, {"names_storage": False}, None, Outcome.LOST, id="the server's storage"),
     ],
 )
-def test_when_a_refusing_storage_ends_the_job(refusing: int, facts: Any, started_at: float | None, outcome: Outcome) -> None:
+def test_refused_storage_fails_only_a_new_job_whose_own_storage_refuses_all_nodes(
+    refusing: int, facts: Any, started_at: float | None, outcome: Outcome
+) -> None:
     nodes = [replace(unready(index, NODE), storage_refused=True) if index < refusing else status(index) for index in range(2)]
     given = replace(spec(nodes=2), **{"names_storage": True, "first_generation": 0} | facts)
     before = replace(group(Gathering(NOW - 1, Need.LAUNCHERS), given=given), started_at=started_at)

@@ -14,24 +14,39 @@ SPINS = ProcessStack(1, "R", ("main (train.py:9)",), "main (train.py:9)", is_act
 IN_TORCH = replace(SPINS, frames=("wait (torch/distributed/fsdp/_runtime_utils.py:5)", *SPINS.frames))
 
 
-def gpu(pending: str | None, *states: str, name: str = "all_reduce", own: ProcessStack = SPINS, **entered: int) -> RankStacks:
-    """``pending``: the group whose last collective has not ended."""
+def gpu_rank(pending: str | None, *states: str, name: str = "all_reduce", own: ProcessStack = SPINS, **entered: int) -> RankStacks:
+    """``pending``: the process group whose last collective has not ended. ``entered``: its number, by process group."""
     found = None if pending is None else CollectiveWait(name, pending, entered[pending], "started" in states, "overdue" in states)
     return RankStacks(0, own, (), "", found, entered)
 
 
-WAITS, LATE = gpu("a", "started", a=7), gpu("a", "started", "overdue", a=7)
+IN_COLLECTIVE, OVERDUE = gpu_rank("a", "started", a=7), gpu_rank("a", "started", "overdue", a=7)
 CASES = {  # ranks, certain, blamed, why
-    "one evaluates": ([LATE, gpu(None, a=6)], False, 1, "not in the collective but in main"),
-    "one works inside PyTorch": ([LATE, gpu(None, own=IN_TORCH, a=6)], False, 1, "has not entered all_reduce 7 of a"),
-    "one runs a long kernel": ([LATE, gpu("a", a=7)], False, 1, "its GPU has not reached all_reduce 7 of a"),
-    "the long kernel has just ended": ([LATE, WAITS], False, None, "does not finish"),
-    "long kernels in two groups": ([gpu("a", a=7), gpu("a", a=7), gpu("b", b=7), gpu("b", b=7)], False, None, "2 in all_reduce 7 of b"),
-    "the root of a broadcast is ahead": ([gpu("a", a=8), gpu("a", a=7)], False, None, "different collectives"),
-    "the collective never ends": ([LATE, LATE], True, None, "a GPU or the network may have failed"),
-    "the only GPU hangs": ([LATE], True, None, "all_reduce 7 of a does not finish"),
-    "they wait for each other": ([gpu("a", a=7, b=2), gpu("b", a=6, b=3)], True, None, "1 in all_reduce 7 of a, 1 in all_reduce 3 of b"),
-    "one calls another operation": ([WAITS, gpu("a", name="barrier", a=7), WAITS], True, 1, "different collective than the others"),
+    "one evaluates": ([OVERDUE, gpu_rank(None, a=6)], False, 1, "not in the collective but in main"),
+    "one works inside PyTorch": ([OVERDUE, gpu_rank(None, own=IN_TORCH, a=6)], False, 1, "has not entered all_reduce 7 of a"),
+    "one runs a long kernel": ([OVERDUE, gpu_rank("a", a=7)], False, 1, "its GPU has not reached all_reduce 7 of a"),
+    "the long kernel has just ended": ([OVERDUE, IN_COLLECTIVE], False, None, "does not finish"),
+    "long kernels in two groups": (
+        [gpu_rank("a", a=7), gpu_rank("a", a=7), gpu_rank("b", b=7), gpu_rank("b", b=7)],
+        False,
+        None,
+        "2 in all_reduce 7 of b",
+    ),
+    "the root of a broadcast is ahead": ([gpu_rank("a", a=8), gpu_rank("a", a=7)], False, None, "different collectives"),
+    "the collective never ends": ([OVERDUE, OVERDUE], True, None, "a GPU or the network may have failed"),
+    "the only GPU hangs": ([OVERDUE], True, None, "all_reduce 7 of a does not finish"),
+    "they wait for each other": (
+        [gpu_rank("a", a=7, b=2), gpu_rank("b", a=6, b=3)],
+        True,
+        None,
+        "1 in all_reduce 7 of a, 1 in all_reduce 3 of b",
+    ),
+    "one calls another operation": (
+        [IN_COLLECTIVE, gpu_rank("a", name="barrier", a=7), IN_COLLECTIVE],
+        True,
+        1,
+        "different collective than the others",
+    ),
 }
 
 

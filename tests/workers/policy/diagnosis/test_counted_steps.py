@@ -21,28 +21,29 @@ from workers.policy.model.group import Group
 from workers.policy.model.states import State, Stopping, Training
 from workers.policy.recovery.budget import charge_failure
 
-COUNTS = group(Training(NOW - 10), reports_steps=False, best_step=None, counted_step=40, given=spec(hang_s=5.0, every_seconds=1.0))
-RECOVERS = replace(COUNTS, recovery=recovery(NOW - 21, NOW - 21, NOW - 21, last_step=None))
+COUNTING_STEPS = group(Training(NOW - 10), reports_steps=False, best_step=None, counted_step=40, given=spec(hang_s=5.0, every_seconds=1.0))
+RECOVERING = replace(COUNTING_STEPS, recovery=recovery(NOW - 21, NOW - 21, NOW - 21, last_step=None))
 HANG = FailureVerdict(FailureClass.UNKNOWN, FailureCause.HANG, 0, "no step", "hang at train.py:9", NOW)
 
 
-def counted(**changes: Any) -> list[RankReport]:
+def counted_ranks(**changes: Any) -> list[RankReport]:
+    """Return two ranks of a script without our calls, whose optimizer updates KeepStep counts as steps."""
     usual = {"counted": True, "loaded_step": 30, "step": 41, "step_at": NOW - 1, "first_step_at": NOW - 10, "new_step_at": NOW - 10}
     return [silent(n, **usual | changes) for n in range(2)]
 
 
 def test_a_recovery_lasts_until_the_first_update() -> None:
-    assert decide_group(RECOVERS, ranks_seen(silent(0), silent(1)), NOW).reason == "WaitingForFirstStep"
+    assert decide_group(RECOVERING, ranks_seen(silent(0), silent(1)), NOW).reason == "WaitingForFirstStep"
 
 
 def test_neither_a_drain_nor_a_script_without_further_steps_waits_forever() -> None:
-    drained = replace(RECOVERS, membership=replace(RECOVERS.membership, draining=frozenset({0})))
+    drained = replace(RECOVERING, membership=replace(RECOVERING.membership, draining=frozenset({0})))
     assert find_training_start(drained, (silent(0), silent(1)), NOW) == NOW - 20
-    assert find_training_start(RECOVERS, (silent(0), silent(1)), NOW) == NOW - 20 + RECOVERS.spec.timeouts.start_s
+    assert find_training_start(RECOVERING, (silent(0), silent(1)), NOW) == NOW - 20 + RECOVERING.spec.timeouts.start_s
 
 
 def test_an_incident_has_a_recovery_time_but_no_lost_steps() -> None:
-    decision = decide_group(RECOVERS, ranks_seen(*counted()), NOW)
+    decision = decide_group(RECOVERING, ranks_seen(*counted_ranks()), NOW)
     (incident,) = decision.group.history.incidents
     assert (incident.lost_steps, incident.recovery_seconds) == (None, 11)
     assert (decision.actions, decision.group.progress.best_step, decision.group.is_stepping) == ((), None, False)
@@ -52,7 +53,7 @@ def test_an_incident_has_a_recovery_time_but_no_lost_steps() -> None:
 @pytest.mark.parametrize(("load_s", "is_named"), [(15, True), (1, False)])
 def test_a_slow_restore_is_not_called_loading(load_s: float, is_named: bool) -> None:
     ranks = [rank(n, loaded_at=NOW - 20 + load_s, restored_at=NOW - 2, new_step_at=NOW - 1) for n in range(2)]
-    (incident,) = decide_group(group(Training(NOW - 10), recovery=RECOVERS.recovery), ranks_seen(*ranks), NOW).group.history.incidents
+    (incident,) = decide_group(group(Training(NOW - 10), recovery=RECOVERING.recovery), ranks_seen(*ranks), NOW).group.history.incidents
     assert (incident.phases_ms["load"], incident.phases_ms["restore"]) == (load_s * 1000, (18 - load_s) * 1000)
     assert bool(advise_on_recovery(incident)) == is_named
     waited = replace(incident, phases_ms={"stop": 9000, "first_step": 1000})
@@ -66,16 +67,19 @@ def test_a_slow_restore_is_not_called_loading(load_s: float, is_named: bool) -> 
 )
 def test_only_proof_ends_a_day_of_silence(waits_for: KernelWait | None, state: type[State]) -> None:
     agents = []
-    for report in counted():
+    for report in counted_ranks():
         stack = stacks(report.rank, "save (train.py:9)")
         stack = replace(stack, main_process=replace(stack.main_process, is_active=False, waits_for=waits_for))
         agents.append(status(report.rank, report, seconds_since_report={report.rank: 86_400.0}, stacks=(stack,), stacks_asked_at=NOW - 1))
-    assert type(decide_group(COUNTS.with_generation(has_progressed=True, stacks_asked_at=NOW - 1), look(*agents), NOW).group.state) is state
+    assert (
+        type(decide_group(COUNTING_STEPS.with_generation(has_progressed=True, stacks_asked_at=NOW - 1), look(*agents), NOW).group.state)
+        is state
+    )
 
 
 def test_updates_before_the_script_calls_start_are_forgotten() -> None:
-    before = decide_group(COUNTS, ranks_seen(*counted()), NOW).group
-    after = decide_group(before, ranks_seen(silent(0, reports_steps=True), counted()[1]), NOW).group
+    before = decide_group(COUNTING_STEPS, ranks_seen(*counted_ranks()), NOW).group
+    after = decide_group(before, ranks_seen(silent(0, reports_steps=True), counted_ranks()[1]), NOW).group
     assert (before.time_account.best_step, after.time_account.best_step, after.progress.best_step, after.progress.counted_step) == (
         41,
         0,
@@ -84,22 +88,22 @@ def test_updates_before_the_script_calls_start_are_forgotten() -> None:
     )
 
 
-def after_counting(before: Group, *ranks: RankReport) -> Group:
+def group_after(before: Group, *ranks: RankReport) -> Group:
     return decide_group(before, ranks_seen(*ranks), NOW).group
 
 
 def test_a_count_of_only_some_ranks_is_not_the_jobs() -> None:
-    assert after_counting(COUNTS, counted()[0], silent(1)).progress.counted_step == 40
+    assert group_after(COUNTING_STEPS, counted_ranks()[0], silent(1)).progress.counted_step == 40
 
 
 def test_a_failure_names_no_counted_step() -> None:
-    assert new_incident(after_counting(COUNTS, *counted()), HANG, None, NOW).last_step is None
+    assert new_incident(group_after(COUNTING_STEPS, *counted_ranks()), HANG, None, NOW).last_step is None
 
 
 @pytest.mark.parametrize(("steps", "reason"), [([50, 50, 50], Reason.BUDGET_SPENT), ([50, 60, 70], None), ([50, 45, 48], None)])
 def test_three_hangs_end_an_attempt_only_at_the_same_step(steps: list[int], reason: Reason | None) -> None:
-    hung, reasons = COUNTS, []
+    hung, reasons = COUNTING_STEPS, []
     for step in steps:
-        hung, end = charge_failure(after_counting(hung, *counted(step=step)), NOW, HANG)
+        hung, end = charge_failure(group_after(hung, *counted_ranks(step=step)), NOW, HANG)
         reasons.append(end and end[0])
     assert reasons == [None, None, reason]

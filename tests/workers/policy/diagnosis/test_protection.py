@@ -37,12 +37,12 @@ FALLBACK = ProtectionReport(ProtectionLevel.OWN_CHECKPOINTS, "The trainer resume
 RESUME = {"resume": ResumePolicy("last.pt", ("--resume",))}
 
 
-def both(**fields: Any) -> list[RankReport]:
+def both_ranks(**fields: Any) -> list[RankReport]:
     return [silent(number, **fields) for number in range(2)]
 
 
-def counted(**fields: Any) -> list[RankReport]:
-    return both(**{"counted": True, "step": 5, "step_at": NOW - 1, "first_step_at": NOW - 5, "new_step_at": NOW - 5} | fields)
+def counted_ranks(**fields: Any) -> list[RankReport]:
+    return both_ranks(**{"counted": True, "step": 5, "step_at": NOW - 1, "first_step_at": NOW - 5, "new_step_at": NOW - 5} | fields)
 
 
 def decide(before: Group, ranks: list[RankReport]) -> Group:
@@ -55,23 +55,23 @@ def new_job(**fields: Any) -> Group:
     )
 
 
-def warnings(after: Group) -> list[str]:
+def started_over_warnings(after: Group) -> list[str]:
     return [event.message for event in after.event_log.events if event.reason == "StartedOver"]
 
 
 @pytest.mark.parametrize(
     ("ranks", "fields", "report"),
     [
-        pytest.param(both(), {}, None, id="it loads"),
+        pytest.param(both_ranks(), {}, None, id="the script is still loading"),
         pytest.param([rank(0, restored=0), silent(1)], {}, None, id="one rank has restored"),
-        pytest.param([rank(0, restored=0), rank(1, restored=0)], RESUME, SNAPSHOTS, id="all have"),
+        pytest.param([rank(0, restored=0), rank(1, restored=0)], RESUME, SNAPSHOTS, id="all ranks have restored"),
         pytest.param([rank(0, restored=0), silent(1, protection=FALLBACK)], {}, FALLBACK, id="the lowest wins"),
-        pytest.param(both(reports_steps=True, step=1), {}, NEVER_RESTORES, id="only run.step"),
-        pytest.param(counted(), {}, NEVER_RESTORES, id="counted steps"),
-        pytest.param(counted(), RESUME, DECLARED, id="restart.resume"),
-        pytest.param(both(started_at=NOW - 31), {}, UNSEEN, id="no step in sight"),
-        pytest.param(both(started_at=NOW - 31, reports_steps=True), {}, None, id="it loads after keepstep.start"),
-        pytest.param(both(exit_code=0, ended_at=NOW), {}, UNSEEN, id="a short job"),
+        pytest.param(both_ranks(reports_steps=True, step=1), {}, NEVER_RESTORES, id="only run.step"),
+        pytest.param(counted_ranks(), {}, NEVER_RESTORES, id="counted steps"),
+        pytest.param(counted_ranks(), RESUME, DECLARED, id="restart.resume"),
+        pytest.param(both_ranks(started_at=NOW - 31), {}, UNSEEN, id="no step in sight"),
+        pytest.param(both_ranks(started_at=NOW - 31, reports_steps=True), {}, None, id="it loads after keepstep.start"),
+        pytest.param(both_ranks(exit_code=0, ended_at=NOW), {}, UNSEEN, id="a short job"),
     ],
 )
 def test_the_ranks_show_the_level_of_protection(ranks: list[RankReport], fields: dict[str, Any], report: ProtectionReport | None) -> None:
@@ -79,17 +79,17 @@ def test_the_ranks_show_the_level_of_protection(ranks: list[RankReport], fields:
 
 
 def test_the_level_stays_during_a_slow_restart() -> None:
-    assert decide(new_job(prior_protection=ProtectionState(FALLBACK)), both(started_at=NOW - 99)).protection.report == FALLBACK
+    assert decide(new_job(prior_protection=ProtectionState(FALLBACK)), both_ranks(started_at=NOW - 99)).protection.report == FALLBACK
 
 
 @pytest.mark.parametrize(
     ("demanded", "ranks", "is_refused"),
     [
-        ("snapshots", both(protection=FALLBACK), True),
-        ("own_checkpoints", both(protection=FALLBACK), False),
-        ("own_checkpoints", both(started_at=NOW - 99), False),
-        ("own_checkpoints", both(started_at=NOW - 601), True),
-        ("own_checkpoints", both(exit_code=0, ended_at=NOW), True),
+        ("snapshots", both_ranks(protection=FALLBACK), True),
+        ("own_checkpoints", both_ranks(protection=FALLBACK), False),
+        ("own_checkpoints", both_ranks(started_at=NOW - 99), False),
+        ("own_checkpoints", both_ranks(started_at=NOW - 601), True),
+        ("own_checkpoints", both_ranks(exit_code=0, ended_at=NOW), True),
     ],
 )
 def test_too_little_protection_ends_the_job_without_retries(demanded: str, ranks: list[RankReport], is_refused: bool) -> None:
@@ -100,22 +100,22 @@ def test_too_little_protection_ends_the_job_without_retries(demanded: str, ranks
 @pytest.mark.parametrize(
     ("fields", "ranks", "count"),
     [
-        pytest.param({}, counted(), 0, id="the first start"),
-        pytest.param({"prior_counted_step": 40}, counted(), 1, id="no protection"),
-        pytest.param({"prior_counted_step": 40}, counted(loaded_step=4), 0, id="no protection, but a loaded optimizer"),
-        pytest.param({"prior_counted_step": 40} | RESUME, counted(loaded_step=0), 1, id="its own checkpoints, but a new optimizer"),
-        pytest.param({"prior_counted_step": 40} | RESUME, counted(), 0, id="an optimizer without a count"),
-        pytest.param(RESUME, both(started_at=NOW - 31), 0, id="no steps"),
+        pytest.param({}, counted_ranks(), 0, id="the first start"),
+        pytest.param({"prior_counted_step": 40}, counted_ranks(), 1, id="no protection"),
+        pytest.param({"prior_counted_step": 40}, counted_ranks(loaded_step=4), 0, id="no protection, but a loaded optimizer"),
+        pytest.param({"prior_counted_step": 40} | RESUME, counted_ranks(loaded_step=0), 1, id="its own checkpoints, but a new optimizer"),
+        pytest.param({"prior_counted_step": 40} | RESUME, counted_ranks(), 0, id="an optimizer without a count"),
+        pytest.param(RESUME, both_ranks(started_at=NOW - 31), 0, id="no steps"),
         pytest.param({"prior_best_step": 40}, [rank(n, restored=0, step=1) for n in range(2)], 1, id="nothing restored"),
         pytest.param({"prior_best_step": 40}, [rank(n, restored=30) for n in range(2)], 0, id="restored"),
     ],
 )
 def test_a_job_that_starts_over_gets_one_warning(fields: dict[str, Any], ranks: list[RankReport], count: int) -> None:
-    assert len(warnings(decide(decide(new_job(**fields), ranks), ranks))) == count
+    assert len(started_over_warnings(decide(decide(new_job(**fields), ranks), ranks))) == count
 
 
 def test_a_loaded_optimizer_does_not_raise_the_level() -> None:
-    assert decide(new_job(prior_counted_step=40), counted(loaded_step=4)).protection.report == NEVER_RESTORES
+    assert decide(new_job(prior_counted_step=40), counted_ranks(loaded_step=4)).protection.report == NEVER_RESTORES
 
 
 LATER_STAGE = {"restored": 40, "protection": NEVER_RESTORES}
@@ -124,12 +124,12 @@ LATER_STAGE = {"restored": 40, "protection": NEVER_RESTORES}
 @pytest.mark.parametrize("fields", [LATER_STAGE, {"has_updates": True}], ids=["restored", "skipped"])
 def test_a_restart_into_a_later_stage_ends_its_recovery(fields: dict[str, Any]) -> None:
     job = new_job(prior_best_step=40, prior_protection=ProtectionState(NEVER_RESTORES, has_stepped_down=True))
-    assert decide(replace(job, recovery=recovery()), both(**fields)).recovery is None
+    assert decide(replace(job, recovery=recovery()), both_ranks(**fields)).recovery is None
 
 
 def test_the_time_of_a_later_stage_is_unmeasured() -> None:
-    job = decide(new_job(prior_best_step=40), both(**LATER_STAGE))
-    job = decide_group(job, ranks_seen(*both(**LATER_STAGE)), NOW + 9).group
+    job = decide(new_job(prior_best_step=40), both_ranks(**LATER_STAGE))
+    job = decide_group(job, ranks_seen(*both_ranks(**LATER_STAGE)), NOW + 9).group
     assert job.time_account.seconds[Bucket.UNMEASURED] == 9
 
 
@@ -142,11 +142,11 @@ def test_the_loss_of_a_later_stage_is_a_lower_bound() -> None:
     ("earlier", "state"),
     [
         pytest.param([rank(n, restored=0, is_unasked=True) for n in range(2)], Training, id="a trainer"),
-        pytest.param(counted(), Training, id="a plain loop"),
-        pytest.param([rank(n, restored=0) for n in range(2)], Stopping, id="our calls"),
+        pytest.param(counted_ranks(), Training, id="a plain loop"),
+        pytest.param([rank(n, restored=0) for n in range(2)], Stopping, id="a script that calls KeepStep"),
     ],
 )
-def test_a_restarted_script_without_our_calls_loads_in_peace(earlier: list[RankReport], state: type[State]) -> None:
+def test_a_slow_load_after_a_restart_is_a_hang_only_if_the_script_calls_keepstep(earlier: list[RankReport], state: type[State]) -> None:
     job = decide(new_job(), earlier).with_generation(has_progressed=False, stacks_asked_at=NOW - 1)
 
     def load(seconds: float) -> tuple[type[State], bool]:
@@ -163,8 +163,8 @@ def test_a_restarted_script_without_our_calls_loads_in_peace(earlier: list[RankR
 
 
 def test_a_trainer_that_steps_down_after_each_start_keeps_its_count() -> None:
-    joined = both(reports_steps=True)
-    trains = decide(decide(new_job(), joined), counted(protection=FALLBACK, loaded_step=0))
+    joined = both_ranks(reports_steps=True)
+    trains = decide(decide(new_job(), joined), counted_ranks(protection=FALLBACK, loaded_step=0))
     assert (trains.progress.counted_step, decide(trains, joined).progress.counted_step) == (5, 5)
     assert decide(trains, [rank(n, restored=0) for n in range(2)]).progress.reports_steps
 
@@ -173,14 +173,14 @@ def test_a_trainer_that_steps_down_after_each_start_keeps_its_count() -> None:
     "earlier",
     [
         pytest.param({}, id="only its launch was seen"),
-        pytest.param({"reports_steps": True}, id="its start"),
-        pytest.param({"reports_steps": True, "restored": 0}, id="its restore"),
-        pytest.param({"reports_steps": True, "restored": 0, "step": 1}, id="a step"),
+        pytest.param({"reports_steps": True}, id="its keepstep.start was seen"),
+        pytest.param({"reports_steps": True, "restored": 0}, id="its restore was seen"),
+        pytest.param({"reports_steps": True, "restored": 0, "step": 1}, id="one of its steps was seen"),
     ],
 )
 def test_a_stage_with_snapshots_may_end_between_two_reports(earlier: dict[str, Any]) -> None:
     later = {"restored": 0, "step": 3, "protection": FALLBACK}
-    job = decide(decide(new_job(), both(**earlier)), both(**later))
+    job = decide(decide(new_job(), both_ranks(**earlier)), both_ranks(**later))
     assert job.may_hold_state
     (incident,) = decide(job, [silent(0, **later), silent(1, signal=9, ended_at=NOW, **later)]).history.incidents
     assert incident.last_step == 3

@@ -22,14 +22,14 @@ from workers.policy.model.group_state import RecoveryProgress
 from workers.policy.model.observation import AgentObservation, GroupObservation
 from workers.policy.model.states import Training
 
-OPEN = recovery()
+OPEN_RECOVERY = recovery()
 
 
 @pytest.mark.parametrize(
-    ("open_one", "ranks", "phases"),
+    ("open_recovery", "ranks", "phases"),
     [
         pytest.param(
-            OPEN,
+            OPEN_RECOVERY,
             [
                 rank(0, started_at=NOW - 0.75, restored_at=NOW - 0.65, new_step_at=NOW - 0.5),
                 rank(1, started_at=NOW - 0.7, restored_at=NOW - 0.6, new_step_at=NOW - 0.4),
@@ -38,13 +38,13 @@ OPEN = recovery()
             id="all parts, the slowest rank counts",
         ),
         pytest.param(
-            OPEN,
+            OPEN_RECOVERY,
             [rank(n, started_at=NOW - 0.7, restored_at=None, new_step_at=NOW - 0.5) for n in (0, 1)],
             {"detect": 100, "stop": 100, "launch": 100, "restore": 0, "first_step": 200},
             id="nothing was restored",
         ),
         pytest.param(
-            OPEN,
+            OPEN_RECOVERY,
             [silent(n, started_at=NOW - 0.7) for n in (0, 1)],
             {"detect": 100, "stop": 100, "launch": 100},
             id="a script without steps is back when it is launched",
@@ -63,8 +63,8 @@ OPEN = recovery()
         ),
     ],
 )
-def test_phases_add_up_to_the_recovery(open_one: RecoveryProgress, ranks: list[RankReport], phases: dict[str, float]) -> None:
-    incident = with_phases(open_one, tuple(ranks), NOW)
+def test_phases_add_up_to_the_recovery(open_recovery: RecoveryProgress, ranks: list[RankReport], phases: dict[str, float]) -> None:
+    incident = with_phases(open_recovery, tuple(ranks), NOW)
     assert incident.phases_ms == pytest.approx(phases, abs=0.01)
     assert list(incident.phases_ms) == list(phases)
     assert incident.recovery_seconds == pytest.approx(sum(incident.phases_ms.values()) / 1000, abs=1e-4)
@@ -86,7 +86,7 @@ def test_phases_add_up_to_the_recovery(open_one: RecoveryProgress, ranks: list[R
 def test_a_generation_trains_from_its_first_new_step(
     ranks: list[RankReport], reports_steps: bool, recovering: bool, since: float | None
 ) -> None:
-    given = group(Training(NOW - 10), reports_steps=reports_steps, recovery=OPEN if recovering else None)
+    given = group(Training(NOW - 10), reports_steps=reports_steps, recovery=OPEN_RECOVERY if recovering else None)
     assert find_training_start(given, tuple(ranks), NOW) == since
 
 
@@ -111,15 +111,15 @@ def test_the_limit_of_silence_depends_on_phase_and_settings(
     report: RankReport, changes: dict[str, Any], longest_pause: float, limit: float, setting: str
 ) -> None:
     given = group(Training(NOW - 10), given=spec(nodes=1, **changes), longest_pause=longest_pause)
-    short = measure_silence(given, aged(report, age=limit - 1), (report,), NOW)
-    long = measure_silence(given, aged(report, age=limit + 1), (report,), NOW)
+    short = measure_silence(given, observe_silence(report, age=limit - 1), (report,), NOW)
+    long = measure_silence(given, observe_silence(report, age=limit + 1), (report,), NOW)
     assert short is not None
     assert long is not None
     assert (short.limit_s, short.setting_name, short.is_over_limit, long.is_over_limit) == (limit, f"timeouts.{setting}", False, True)
     assert (long.age_s, long.since) == (pytest.approx(limit + 1), pytest.approx(NOW - limit - 1))
 
 
-def aged(report: RankReport, age: float) -> GroupObservation:
+def observe_silence(report: RankReport, age: float) -> GroupObservation:
     return GroupObservation((AgentObservation(0, status(0, report, seconds_since_report={0: age}), heard_at=NOW),))
 
 
@@ -147,7 +147,7 @@ def test_silence_counts_from_the_last_sign_of_any_running_rank(ranks: list[RankR
     assert (found.age_s if found is not None else None) == (None if age is None else pytest.approx(age))
 
 
-def test_the_age_is_the_agents_and_grows_only_a_little_after_its_last_word() -> None:
+def test_silence_is_measured_by_the_agent_and_extrapolated_by_at_most_a_second() -> None:
     """The rank's own times may be of another clock; an agent that is not heard is another failure than a rank that is silent."""
     report = rank(0, step_at=NOW - 9_999, started_at=NOW - 9_999)
     given = group(Training(NOW - 10), given=spec(nodes=1))
@@ -167,7 +167,9 @@ def test_the_age_is_the_agents_and_grows_only_a_little_after_its_last_word() -> 
         (60.0, (61.0, None), True),
     ],
 )
-def test_silence_of_scripts_that_report_no_steps(silence_s: float | None, ages: tuple[float | None, ...], is_hang: bool) -> None:
+def test_a_script_without_steps_hangs_once_all_running_ranks_exceed_silence_s(
+    silence_s: float | None, ages: tuple[float | None, ...], is_hang: bool
+) -> None:
     """Opt-in; a rank that has ended (None) shows nothing more."""
     ranks = tuple(silent(n) if age is not None else ended(n, reports_steps=False) for n, age in enumerate(ages))
     statuses = [
@@ -186,7 +188,9 @@ def test_silence_of_scripts_that_report_no_steps(silence_s: float | None, ages: 
     ("deadlock_s", "step_seconds", "after"),
     [("auto", None, 8.0), ("auto", 1.0, 8.0), ("auto", 20.0, 60.0), (3.0, 20.0, 3.0), (900.0, 1.0, 900.0)],
 )
-def test_when_silence_is_worth_a_look(deadlock_s: Any, step_seconds: float | None, after: float) -> None:
+def test_stacks_are_taken_after_deadlock_s_or_else_three_steps_and_at_least_8_s(
+    deadlock_s: Any, step_seconds: float | None, after: float
+) -> None:
     given = group(Training(NOW - 10), given=spec(deadlock_s=deadlock_s))
     assert stack_check_delay_s(given, (rank(0, step_seconds=step_seconds), rank(1, step_seconds=0.1))) == after
 

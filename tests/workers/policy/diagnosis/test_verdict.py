@@ -73,8 +73,10 @@ def raised(type: str, message: str = "") -> RankReport:
             id="our signal is not blamed",
         ),
         pytest.param([ended(0, 0, NOW - 3), ended(1, 1, error=VICTIM.error)], USER, "early_exit", 0, "early_exit rank 0", id="left early"),
-        pytest.param([ended(0, 0), RAISED], USER, "exception", 1, "ValueError at train.py:9 in step", id="0 and an error of its own"),
-        pytest.param([VICTIM], UNKNOWN, "exception", 0, "RuntimeError at train.py:9 in step", id="only a consequence"),
+        pytest.param(
+            [ended(0, 0), RAISED], USER, "exception", 1, "ValueError at train.py:9 in step", id="one exits with 0, the other raises"
+        ),
+        pytest.param([VICTIM], UNKNOWN, "exception", 0, "RuntimeError at train.py:9 in step", id="only a secondary failure"),
         pytest.param([raised("MemoryError")], MEMORY, "exception", 1, "MemoryError at train.py:9 in step", id="host memory"),
         pytest.param(
             [raised("torch.OutOfMemoryError", "CUDA out of memory")],
@@ -122,7 +124,7 @@ def raised(type: str, message: str = "") -> RankReport:
         ),
         pytest.param([ended(1, 1, tail="x\nBroken pipe\n")], UNKNOWN, "exit_code", 1, "exit code 1 rank 1", id="consequence in the tail"),
         pytest.param([ended(1, -9, oom_killed="counted")], MEMORY, "oom_killed", 1, "oom_killed", id="the kernel killed it for memory"),
-        pytest.param([ended(1, -9, drill="oom")], MEMORY, "oom_killed", 1, "oom_killed", id="by a drill of that"),
+        pytest.param([ended(1, -9, drill="oom")], MEMORY, "oom_killed", 1, "oom_killed", id="an out-of-memory drill"),
         pytest.param(
             [ended(1, -9, oom_killed="counted", drill="kill")],
             INFRASTRUCTURE,
@@ -140,7 +142,7 @@ def raised(type: str, message: str = "") -> RankReport:
             "exit_code",
             1,
             "exit code 3 rank 1",
-            id="our kill",
+            id="our own SIGKILL is not an OOM kill",
         ),
         pytest.param([ended(1, 137, oom_killed="counted")], MEMORY, "oom_killed", 1, "oom_killed 137 rank 1", id="killed below a shell"),
         pytest.param([ended(1, 137)], INFRASTRUCTURE, "exit_code", 1, "exit code 137 rank 1", id="a shell reports SIGKILL"),
@@ -229,7 +231,7 @@ def test_the_way_ranks_end_decides_class_cause_and_blame(
         [ended(0, -9, signaled_by_us=True), ended(1, 143, signaled_by_us=True)],
     ],
 )
-def test_nothing_to_blame(ranks: list[RankReport]) -> None:
+def test_no_verdict_if_ranks_run_exit_cleanly_or_die_of_our_signal(ranks: list[RankReport]) -> None:
     assert judge_failure(ranks) is None
 
 
@@ -262,7 +264,7 @@ def test_a_tensorflow_worker_that_lost_its_peer_is_not_blamed() -> None:
 
 
 @pytest.mark.parametrize("words", SECONDARY)
-def test_consequences_are_known_by_their_words(words: str) -> None:
+def test_secondary_failures_are_recognized_by_their_error_text(words: str) -> None:
     assert is_secondary_failure(ended(0, 1, error=error("RuntimeError", f"[gloo] {words} [10.0.0.2]")))
     assert is_secondary_failure(ended(0, 1, tail=f"E0101 {words}"))
     assert not is_secondary_failure(ended(0, -int(signal.SIGSEGV), tail=words))

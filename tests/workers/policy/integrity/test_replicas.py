@@ -27,9 +27,12 @@ from workers.policy.model.states import Restoring, Saving, Stopping, Training
 from workers.policy.restore_plan import find_state_in_memory
 
 
-@pytest.mark.parametrize(("values", "outlier"), [("ab", None), ("baa", 0), ("aabb", None), ("aabbaa", 2), ("abacaa", None), ("abc", None)])
-def test_only_a_minority_on_one_node_is_blamed(values: str, outlier: int | None) -> None:
-    digests = {ReplicaDigest(0, 40, ord(value)): [r for r, each in enumerate(values) if each == value] for value in values}
+@pytest.mark.parametrize(
+    ("digest_by_rank", "outlier"), [("ab", None), ("baa", 0), ("aabb", None), ("aabbaa", 2), ("abacaa", None), ("abc", None)]
+)
+def test_only_a_minority_on_one_node_is_blamed(digest_by_rank: str, outlier: int | None) -> None:
+    """Each letter is the digest of one rank. A node has two ranks."""
+    digests = {ReplicaDigest(0, 40, ord(value)): [r for r, each in enumerate(digest_by_rank) if each == value] for value in digest_by_rank}
     assert judge_digests(digests, 2).outlier == outlier
 
 
@@ -44,8 +47,9 @@ def test_the_first_array_is_named(theirs: dict[str, int], text: str) -> None:
     assert name_arrays({"b": 1, "a": 2}, theirs) == text
 
 
-def pinned(values: str, step: int = 40, **fields: Any) -> GroupObservation:
-    digests = [ReplicaDigest(GENERATION, step, ord(value), **fields) for value in values]
+def observe_pinned_digests(digest_by_rank: str, step: int = 40, **fields: Any) -> GroupObservation:
+    """One training rank per node, with one letter as its digest."""
+    digests = [ReplicaDigest(GENERATION, step, ord(value), **fields) for value in digest_by_rank]
     return look(*(status(n, rank(n), pinned={n: step}, replicas=((digest, (n,)),)) for n, digest in enumerate(digests)))
 
 
@@ -58,7 +62,7 @@ def decide_until_named(seen: GroupObservation, *rollbacks: Rollback) -> GroupDec
 
 
 def test_the_node_of_an_outlier_gets_a_strike_and_the_job_pays_nothing() -> None:
-    decision = decide_until_named(pinned("aab"))
+    decision = decide_until_named(observe_pinned_digests("aab"))
     (incident,) = decision.group.history.incidents
     assert (decision.group.state, event_reasons(decision), decision.group.history.failures) == (
         Stopping(NOW),
@@ -71,7 +75,7 @@ def test_the_node_of_an_outlier_gets_a_strike_and_the_job_pays_nothing() -> None
 @pytest.mark.parametrize(("earlier_step", "reason"), [(38, "NeedsAction"), (-900, "replicas_differ")], ids=["again", "long after"])
 def test_a_difference_gets_one_rollback(earlier_step: int, reason: str) -> None:
     earlier = Rollback("replicas_differ", 1, GENERATION - 1, earlier_step - 1, earlier_step, is_done=True)
-    assert reason_of(decide_until_named(pinned("aab"), earlier)) == reason
+    assert reason_of(decide_until_named(observe_pinned_digests("aab"), earlier)) == reason
 
 
 def test_no_restart_uses_snapshots_that_may_mix_replicas() -> None:
@@ -79,19 +83,22 @@ def test_no_restart_uses_snapshots_that_may_mix_replicas() -> None:
     assert find_state_in_memory(before, with_memory((39, 40), (39, 40))) is None
 
 
-def stopped(values: str) -> GroupObservation:
+def observe_stopped_digests(digest_by_rank: str) -> GroupObservation:
     """All nodes hold step 40. One with "-" has no digest."""
-    digests = [((ReplicaDigest(GENERATION, 40, ord(value)), (n,)),) * (value != "-") for n, value in enumerate(values)]
+    digests = [((ReplicaDigest(GENERATION, 40, ord(value)), (n,)),) * (value != "-") for n, value in enumerate(digest_by_rank)]
     return look(*(status(n, own_snapshots=(held(n, 40),), replicas=each) for n, each in enumerate(digests)), catalog=(stored(30),))
 
 
-@pytest.mark.parametrize(("values", "step"), [("aa-", 40), ("abc", 30), ("ab-", 30)])
-def test_digests_are_compared_before_a_restart(values: str, step: int) -> None:
+@pytest.mark.parametrize(("digest_by_rank", "step"), [("aa-", 40), ("abc", 30), ("ab-", 30)])
+def test_digests_are_compared_before_a_restart(digest_by_rank: str, step: int) -> None:
     before = group(Restoring(NOW - 10), given=spec(3), incarnations={n: f"i{n}" for n in range(3)})
-    assert chosen_state(decide_group(before.with_generation(number=GENERATION), stopped(values), NOW).group).step == step
+    assert (
+        chosen_state(decide_group(before.with_generation(number=GENERATION), observe_stopped_digests(digest_by_rank), NOW).group).step
+        == step
+    )
 
 
-@pytest.mark.parametrize(("values", "saves"), [("aa", True), ("ab", False)])
-def test_digests_are_compared_before_a_final_checkpoint(values: str, saves: bool) -> None:
-    actions = decide_group(group(Saving(NOW - 10, SUCCESS)), stopped(values), NOW).actions
+@pytest.mark.parametrize(("digest_by_rank", "saves"), [("aa", True), ("ab", False)])
+def test_digests_are_compared_before_a_final_checkpoint(digest_by_rank: str, saves: bool) -> None:
+    actions = decide_group(group(Saving(NOW - 10, SUCCESS)), observe_stopped_digests(digest_by_rank), NOW).actions
     assert [type(action) for action in actions] == [SaveCheckpoint if saves else NameDifference]

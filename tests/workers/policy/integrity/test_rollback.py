@@ -32,26 +32,31 @@ from workers.policy.model.group import Group
 from workers.policy.model.states import Restoring, Stopping, Training
 
 VERDICT = FailureVerdict(FailureClass.USER, FailureCause.NON_FINITE, 1, "NaN", "non_finite", NOW)
-SAVED = change_group(TRAINS, checkpoints=(committed(20), committed(40)), ranks=(rank(0), rank(1)))
-STOPPED = roll_back(SAVED, NOW, VERDICT, 37, 38).group.enter(Stopping(NOW))
+WITH_CHECKPOINTS = change_group(TRAINS, checkpoints=(committed(20), committed(40)), ranks=(rank(0), rank(1)))
+# The last good step is 37, and NaN came at step 38.
+STOPPING_FOR_ROLLBACK = roll_back(WITH_CHECKPOINTS, NOW, VERDICT, 37, 38).group.enter(Stopping(NOW))
 
 
-def repeating() -> Group:
-    staging = decide_group(STOPPED, idle(catalog=(found(40), found(20))), NOW).group
+def repeating_after_rollback() -> Group:
+    staging = decide_group(STOPPING_FOR_ROLLBACK, idle(catalog=(found(40), found(20))), NOW).group
     launched = decide_group(staging, idle(staged={found(20).url: None}), NOW).group
     return decide_group(launched.enter(Training(NOW)), ranks_seen(*(rank(n, generation=NEXT, step=21) for n in (0, 1))), NOW).group
 
 
-@pytest.mark.parametrize("before", [STOPPED, group(Restoring(NOW - 10), given=spec(attempt=2), protection=STOPPED.protection)])
+@pytest.mark.parametrize(
+    "before", [STOPPING_FOR_ROLLBACK, group(Restoring(NOW - 10), given=spec(attempt=2), protection=STOPPING_FOR_ROLLBACK.protection)]
+)
 @pytest.mark.parametrize(
     ("catalog", "reason", "step"),
     [
         pytest.param(None, "ReadingCatalog", None, id="memory does not count"),
-        pytest.param((found(40), found(37), found(10)), "ReadingCheckpoint", 37, id="the newest from before"),
-        pytest.param((found(40), replace(found(30), ruined=True), found(20)), "ReadingCheckpoint", 20, id="not a ruined one"),
+        pytest.param((found(40), found(37), found(10)), "ReadingCheckpoint", 37, id="the newest checkpoint before the NaN"),
+        pytest.param(
+            (found(40), replace(found(30), ruined=True), found(20)), "ReadingCheckpoint", 20, id="a checkpoint with NaN is skipped"
+        ),
         pytest.param((found(40), replace(found(30), ruined=True)), "ReadingCheckpoint", 30, id="NaN on purpose in all"),
-        pytest.param((found(40), found(30, "flipped"), found(20)), "ReadingCheckpoint", 20, id="not a damaged one"),
-        pytest.param((found(40),), "Launching", 0, id="the start"),
+        pytest.param((found(40), found(30, "flipped"), found(20)), "ReadingCheckpoint", 20, id="a damaged checkpoint is skipped"),
+        pytest.param((found(40),), "Launching", 0, id="without a good checkpoint it starts over"),
     ],
 )
 def test_a_rollback_goes_to_the_newest_good_checkpoint(
@@ -70,11 +75,11 @@ def test_a_rollback_never_abandons_the_origin() -> None:
 
 
 def test_storage_that_stays_away_does_not_bring_the_snapshots_back() -> None:
-    assert decide_group(STOPPED.enter(Restoring(NOW - 3600)), with_memory((40,), (40,)), NOW).group.restore is None
+    assert decide_group(STOPPING_FOR_ROLLBACK.enter(Restoring(NOW - 3600)), with_memory((40,), (40,)), NOW).group.restore is None
 
 
 def test_repeated_steps_are_progress_at_no_cost() -> None:
-    after = repeating()
+    after = repeating_after_rollback()
     assert (
         after.is_rolling_back,
         after.generation.has_progressed,
@@ -93,7 +98,9 @@ def test_repeated_steps_are_progress_at_no_cost() -> None:
 
 @pytest.mark.parametrize(("newest", "step"), [(found(40), 20), (replace(found(40), attempt=1, generation=NEXT), 40)])
 def test_a_later_restart_takes_only_repeated_steps(newest: CatalogEntry, step: int) -> None:
-    after = decide_group(repeating().enter(Restoring(NOW)), with_memory((41,), (41,), catalog=(newest, found(20))), NOW).group
+    after = decide_group(
+        repeating_after_rollback().enter(Restoring(NOW)), with_memory((41,), (41,), catalog=(newest, found(20))), NOW
+    ).group
     assert (chosen_state(after).source, chosen_state(after).step) == (Source.STORAGE, step)
 
 
@@ -104,5 +111,5 @@ def test_the_mark_in_storage_is_enough_for_a_later_attempt() -> None:
 
 @pytest.mark.parametrize(("step", "is_tried"), [(21, True), (38, True), (138, True), (139, False)])
 def test_each_cause_gets_one_try_near_a_step(step: int, is_tried: bool) -> None:
-    assert has_tried_rollback(repeating(), FailureCause.NON_FINITE, step) == is_tried
-    assert not has_tried_rollback(repeating(), FailureCause.HARDWARE, step)
+    assert has_tried_rollback(repeating_after_rollback(), FailureCause.NON_FINITE, step) == is_tried
+    assert not has_tried_rollback(repeating_after_rollback(), FailureCause.HARDWARE, step)

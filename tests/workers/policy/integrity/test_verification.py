@@ -22,14 +22,15 @@ REPEAT = RestoreOrder(Source.MEMORY, 39)
 
 
 def sketch(base: int, seconds: float = 1.0, last: Verification | None = None) -> SketchHeader:
+    """Describe the recorded step after ``base``, which took ``seconds``. ``last``: the result of the previous verification."""
     return SketchHeader(base, base + 1, GENERATION, 2, seconds, last)
 
 
-def judged(*verdicts: Verification | None) -> tuple[ResumeResult, ...]:
+def past_resumes(*verdicts: Verification | None) -> tuple[ResumeResult, ...]:
     return tuple(ResumeResult(GENERATION, verdict, "Why") for verdict in verdicts)
 
 
-def locate(before: Group, *sketches: SketchHeader) -> GroupDecision:
+def decide_restore(before: Group, *sketches: SketchHeader) -> GroupDecision:
     slots = ((30, 38, 39, 40), (30, 39, 40))
     agents = (status(i, own_snapshots=tuple(held(i, step) for step in steps), sketches=sketches) for i, steps in enumerate(slots))
     return decide_group(before, look(*agents), NOW)
@@ -37,29 +38,29 @@ def locate(before: Group, *sketches: SketchHeader) -> GroupDecision:
 
 CHOICES = {
     "one step, however slow": ([sketch(39, 600.0), sketch(30)], {}, 39),
-    "ten seconds": ([sketch(30)], {}, 30),
-    "too slow": ([sketch(30, 1.1)], {}, 40),
-    "repeated anyway": ([sketch(39), sketch(40)], {}, 40),
-    "passed before": ([sketch(39, last=CLOSE), sketch(39)], {}, 40),
+    "ten steps that take ten seconds": ([sketch(30)], {}, 30),
+    "ten steps that take over ten seconds": ([sketch(30, 1.1)], {}, 40),
+    "a recorded step is repeated anyway": ([sketch(39), sketch(40)], {}, 40),
+    "an earlier verification passed": ([sketch(39, last=CLOSE), sketch(39)], {}, 40),
     "differed on one rank": ([sketch(39, last=EXACT), sketch(39, last=DIFFERS)], {}, 39),
     "unclear on one rank": ([sketch(39, last=CLOSE), sketch(39, last=UNVERIFIED)], {}, 39),
-    "differed on a lost node": ([sketch(39, last=EXACT)], {"resumes": judged(DIFFERS, UNVERIFIED)}, 39),
-    "passed since": ([sketch(39, last=EXACT)], {"resumes": judged(DIFFERS, EXACT)}, 40),
+    "differed on a lost node": ([sketch(39, last=EXACT)], {"resumes": past_resumes(DIFFERS, UNVERIFIED)}, 39),
+    "a verification passed after one that differed": ([sketch(39, last=EXACT)], {"resumes": past_resumes(DIFFERS, EXACT)}, 40),
     "a rank lacks the snapshot": ([sketch(38)], {}, 40),
     "the update comes later": ([replace(sketch(39), step=41)], {}, 40),
-    "another size": ([replace(sketch(39), world_size=3)], {}, 40),
+    "recorded with another world size": ([replace(sketch(39), world_size=3)], {}, 40),
     "a planned move": ([sketch(39)], {"recovery": None}, 40),
-    "skip": ([sketch(39)], {"given": spec(verification="skip")}, 40),
+    "verification is turned off": ([sketch(39)], {"given": spec(verification="skip")}, 40),
 }
 
 
 @pytest.mark.parametrize(("sketches", "changes", "expected"), CHOICES.values(), ids=CHOICES)
 def test_a_restart_goes_back_only_to_verify_cheaply(sketches: list[SketchHeader], changes: dict[str, Any], expected: int) -> None:
-    (launch,) = locate(group(Restoring(NOW - 10), **{"recovery": recovery()} | changes), *sketches).actions
+    (launch,) = decide_restore(group(Restoring(NOW - 10), **{"recovery": recovery()} | changes), *sketches).actions
     assert launch.restore.step == expected
 
 
-def judge(*answers: tuple[Verification, int | None] | None, trained_s: float = 1.0, **changes: Any) -> GroupDecision:
+def decide_with_verdicts(*answers: tuple[Verification, int | None] | None, trained_s: float = 1.0, **changes: Any) -> GroupDecision:
     agents = []
     for i, answer in enumerate(answers):
         verdict = answer and MergedVerdict(StepVerdict(GENERATION, *answer, "Why"), i, 1, int(answer[1] is not None))
@@ -78,21 +79,23 @@ def judge(*answers: tuple[Verification, int | None] | None, trained_s: float = 1
         ([(DIFFERS, 40), None], DIFFERS, "Why (on rank 0)"),
     ],
 )
-def test_the_verdict_of_all_ranks(answers: list[Any], verification: Verification | None, detail: str) -> None:
-    (incident,) = judge(*answers).group.history.incidents
+def test_the_incident_gets_the_worst_verdict_of_the_ranks_that_compared_a_step(
+    answers: list[Any], verification: Verification | None, detail: str
+) -> None:
+    (incident,) = decide_with_verdicts(*answers).group.history.incidents
     assert (incident.verification, incident.verification_detail) == (verification, detail)
 
 
 def test_ranks_that_never_answer_leave_the_resume_unverified() -> None:
-    assert judge(None, None, trained_s=VERDICT_S + 1).group.history.incidents[0].verification is UNVERIFIED
+    assert decide_with_verdicts(None, None, trained_s=VERDICT_S + 1).group.history.incidents[0].verification is UNVERIFIED
 
 
 @pytest.mark.parametrize(("framework", "has_own_loop"), [("pytorch", True), ("lightning", False)])
 def test_only_a_hand_written_loop_is_told_to_call_restore(framework: str, has_own_loop: bool) -> None:
-    events = judge((DIFFERS, 40), None, given=spec(framework=framework)).group.event_log.events
+    events = decide_with_verdicts((DIFFERS, 40), None, given=spec(framework=framework)).group.event_log.events
     (message,) = [event.message for event in events if event.reason == "ResumeDiffers"]
     assert ("run.restore" in message) == has_own_loop
 
 
 def test_retention_keeps_the_last_checkpoint_before_a_resume_that_differs() -> None:
-    assert judge((DIFFERS, 40), None).group.protection.good_steps == (39,)
+    assert decide_with_verdicts((DIFFERS, 40), None).group.protection.good_steps == (39,)

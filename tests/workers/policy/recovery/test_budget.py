@@ -25,14 +25,16 @@ USER, MEMORY, DISK, INFRASTRUCTURE, UNKNOWN = (
     FailureClass.INFRASTRUCTURE,
     FailureClass.UNKNOWN,
 )
-LARGE = {"max_user_errors": 99, "max_infrastructure": 99}
+LARGE_BUDGETS = {"max_user_errors": 99, "max_infrastructure": 99}
 
 
 def verdict(kind: FailureClass, signature: str = "now") -> FailureVerdict:
     return FailureVerdict(kind, FailureCause.SIGNAL, 1, "rank 1 did it", signature, NOW)
 
 
-def past(kind: FailureClass, times: int, signature: str | None = None, step: int | None = None, ago: float = 60) -> tuple[Failure, ...]:
+def past_failures(
+    kind: FailureClass, times: int, signature: str | None = None, step: int | None = None, ago: float = 60
+) -> tuple[Failure, ...]:
     """Return earlier failures. By default, each has a different place, and the job has made no step since."""
     return tuple(Failure(NOW - ago, kind, FailureCause.SIGNAL, signature or f"past {i}", step if signature else 40) for i in range(times))
 
@@ -45,22 +47,38 @@ def training(failures: tuple[Failure, ...] = (), reports_steps: bool = True, **c
     ("kind", "before", "limits", "reason"),
     [
         pytest.param(USER, (), {}, "UserError", id="no user error is allowed"),
-        pytest.param(USER, (), {"max_user_errors": 1}, None, id="one is allowed"),
-        pytest.param(USER, past(USER, 1), {"max_user_errors": 1}, "UserError", id="the second is not"),
-        pytest.param(USER, past(INFRASTRUCTURE, 20), {"max_user_errors": 1}, None, id="infrastructure does not use the user's budget"),
-        pytest.param(MEMORY, past(MEMORY, OUT_OF_MEMORY_BUDGET - 1), {}, None, id="last one of memory"),
-        pytest.param(MEMORY, past(MEMORY, OUT_OF_MEMORY_BUDGET), {}, "BudgetSpent", id="memory spent"),
-        pytest.param(MEMORY, past(USER, 9), {}, None, id="user errors do not use the budget of memory"),
-        pytest.param(INFRASTRUCTURE, past(INFRASTRUCTURE, 19), {}, None, id="20th of infrastructure"),
-        pytest.param(INFRASTRUCTURE, past(INFRASTRUCTURE, 20), {}, "BudgetSpent", id="infrastructure spent"),
-        pytest.param(INFRASTRUCTURE, past(UNKNOWN, 20), {}, "BudgetSpent", id="unknown pays with infrastructure"),
-        pytest.param(UNKNOWN, past(INFRASTRUCTURE, 20), {}, "BudgetSpent", id="and the other way round"),
-        pytest.param(UNKNOWN, past(INFRASTRUCTURE, 12) + past(UNKNOWN, 8), {}, "BudgetSpent", id="both count together"),
-        pytest.param(INFRASTRUCTURE, past(USER, 9) + past(MEMORY, 9), {}, None, id="others do not use it"),
-        pytest.param(INFRASTRUCTURE, (), {"max_infrastructure": 0}, "BudgetSpent", id="none allowed"),
-        pytest.param(INFRASTRUCTURE, past(INFRASTRUCTURE, 20, ago=86_401), {}, None, id="out of the window"),
-        pytest.param(INFRASTRUCTURE, past(INFRASTRUCTURE, 20, ago=86_400), {}, "BudgetSpent", id="just inside of the window"),
-        pytest.param(USER, past(USER, 1, ago=3_601), {"max_user_errors": 1, "window_s": 3_600}, None, id="a shorter window"),
+        pytest.param(USER, (), {"max_user_errors": 1}, None, id="one user error is allowed"),
+        pytest.param(USER, past_failures(USER, 1), {"max_user_errors": 1}, "UserError", id="a second user error exceeds a budget of one"),
+        pytest.param(
+            USER, past_failures(INFRASTRUCTURE, 20), {"max_user_errors": 1}, None, id="infrastructure does not use the user's budget"
+        ),
+        pytest.param(MEMORY, past_failures(MEMORY, OUT_OF_MEMORY_BUDGET - 1), {}, None, id="the last restart of the memory budget"),
+        pytest.param(MEMORY, past_failures(MEMORY, OUT_OF_MEMORY_BUDGET), {}, "BudgetSpent", id="memory spent"),
+        pytest.param(MEMORY, past_failures(USER, 9), {}, None, id="user errors do not use the budget of memory"),
+        pytest.param(INFRASTRUCTURE, past_failures(INFRASTRUCTURE, 19), {}, None, id="20th of infrastructure"),
+        pytest.param(INFRASTRUCTURE, past_failures(INFRASTRUCTURE, 20), {}, "BudgetSpent", id="infrastructure spent"),
+        pytest.param(INFRASTRUCTURE, past_failures(UNKNOWN, 20), {}, "BudgetSpent", id="unknown pays with infrastructure"),
+        pytest.param(
+            UNKNOWN, past_failures(INFRASTRUCTURE, 20), {}, "BudgetSpent", id="infrastructure failures use up the budget of unknown ones"
+        ),
+        pytest.param(
+            UNKNOWN,
+            past_failures(INFRASTRUCTURE, 12) + past_failures(UNKNOWN, 8),
+            {},
+            "BudgetSpent",
+            id="infrastructure and unknown failures count together",
+        ),
+        pytest.param(
+            INFRASTRUCTURE,
+            past_failures(USER, 9) + past_failures(MEMORY, 9),
+            {},
+            None,
+            id="user and memory errors do not use the infrastructure budget",
+        ),
+        pytest.param(INFRASTRUCTURE, (), {"max_infrastructure": 0}, "BudgetSpent", id="no infrastructure failure is allowed"),
+        pytest.param(INFRASTRUCTURE, past_failures(INFRASTRUCTURE, 20, ago=86_401), {}, None, id="out of the window"),
+        pytest.param(INFRASTRUCTURE, past_failures(INFRASTRUCTURE, 20, ago=86_400), {}, "BudgetSpent", id="just inside of the window"),
+        pytest.param(USER, past_failures(USER, 1, ago=3_601), {"max_user_errors": 1, "window_s": 3_600}, None, id="a shorter window"),
     ],
 )
 def test_each_class_of_failure_spends_its_own_budget(
@@ -71,15 +89,15 @@ def test_each_class_of_failure_spends_its_own_budget(
     assert after.history.failures[-1] == Failure(NOW, kind, FailureCause.SIGNAL, "now", 40)
 
 
-def test_every_class_has_its_row() -> None:
+def test_every_failure_class_has_a_budget() -> None:
     assert set(BUDGET_BY_CLASS) == set(FailureClass)
 
 
 @pytest.mark.parametrize(("kind", "limit"), [(USER, 2), (MEMORY, 2), (DISK, 2), (UNKNOWN, 3), (INFRASTRUCTURE, 6)])
-def test_the_same_failure_without_a_step_gained(kind: FailureClass, limit: int) -> None:
-    _, stop = charge_failure(training(past(kind, limit - 2, "now", 40), **LARGE), NOW, verdict(kind))
+def test_the_same_failure_without_a_new_step_ends_the_attempt_at_the_limit_of_its_class(kind: FailureClass, limit: int) -> None:
+    _, stop = charge_failure(training(past_failures(kind, limit - 2, "now", 40), **LARGE_BUDGETS), NOW, verdict(kind))
     assert stop is None
-    _, stop = charge_failure(training(past(kind, limit - 1, "now", 40), **LARGE), NOW, verdict(kind))
+    _, stop = charge_failure(training(past_failures(kind, limit - 1, "now", 40), **LARGE_BUDGETS), NOW, verdict(kind))
     assert stop is not None
     assert stop[0] == "BudgetSpent"
     assert stop[1].startswith(f"the same failure occurred {limit} times in a row without a new step")
@@ -93,7 +111,7 @@ def test_the_same_failure_without_a_step_gained(kind: FailureClass, limit: int) 
     ],
 )
 def test_the_final_message_gives_advice(kind: FailureClass, advice: str) -> None:
-    for before in (past(kind, 1, "now", 40), past(kind, 3)):
+    for before in (past_failures(kind, 1, "now", 40), past_failures(kind, 3)):
         _, stop = charge_failure(training(before), NOW, verdict(kind))
         assert stop is not None
         assert advice in stop[1]
@@ -101,8 +119,8 @@ def test_the_final_message_gives_advice(kind: FailureClass, advice: str) -> None
 
 def test_a_hang_of_a_script_without_steps_that_comes_again_at_its_place_ends_the_job() -> None:
     hang = replace(verdict(UNKNOWN), cause=FailureCause.HANG)
-    assert charge_failure(training(past(UNKNOWN, 1, "now", None), reports_steps=False), NOW, hang)[1] is None
-    assert charge_failure(training(past(UNKNOWN, 2, "now", None), reports_steps=False), NOW, hang)[1] is not None
+    assert charge_failure(training(past_failures(UNKNOWN, 1, "now", None), reports_steps=False), NOW, hang)[1] is None
+    assert charge_failure(training(past_failures(UNKNOWN, 2, "now", None), reports_steps=False), NOW, hang)[1] is not None
 
 
 @pytest.mark.parametrize(("same", "seconds"), [(1, 0), (2, 1), (3, 2), (4, 4), (5, 8), (8, 60), (99, 60)])
@@ -118,7 +136,7 @@ def test_back_off_needs_a_repeat_that_gained_nothing(reports_steps: bool, ago: f
     """A script that reports no steps is taken to have gained some when it ran for a while."""
     step = 40 if reports_steps else None
     after, _ = charge_failure(
-        training(past(INFRASTRUCTURE, 1, "now", step, ago), reports_steps=reports_steps), NOW, verdict(INFRASTRUCTURE)
+        training(past_failures(INFRASTRUCTURE, 1, "now", step, ago), reports_steps=reports_steps), NOW, verdict(INFRASTRUCTURE)
     )
     assert after.history.not_before == NOW + waits
 
@@ -136,27 +154,28 @@ def test_back_off_needs_a_repeat_that_gained_nothing(reports_steps: bool, ago: f
         pytest.param(INFRASTRUCTURE, {"signal": 9}, True, 2.0, id="it reports steps, and gained none"),
     ],
 )
-def test_a_script_without_steps_is_not_held_back_for_what_others_did(
+def test_a_script_without_steps_gets_no_backoff_after_kills_from_outside(
     kind: FailureClass, facts: dict[str, Any], reports_steps: bool, waits: float
 ) -> None:
-    before = past(kind, 2, "now", 40 if reports_steps else None, ago=5)
-    after, _ = charge_failure(training(before, reports_steps=reports_steps, **LARGE), NOW, replace(verdict(kind), **facts))
+    before = past_failures(kind, 2, "now", 40 if reports_steps else None, ago=5)
+    after, _ = charge_failure(training(before, reports_steps=reports_steps, **LARGE_BUDGETS), NOW, replace(verdict(kind), **facts))
     assert after.history.not_before == NOW + waits
 
 
 @pytest.mark.parametrize(
     "before",
     [
-        pytest.param(past(INFRASTRUCTURE, 9, "now", 39), id="a step was gained"),
-        pytest.param(past(INFRASTRUCTURE, 9, "other", 40), id="another failure"),
+        pytest.param(past_failures(INFRASTRUCTURE, 9, "now", 39), id="a step was gained"),
+        pytest.param(past_failures(INFRASTRUCTURE, 9, "other", 40), id="another failure"),
         pytest.param(
-            past(INFRASTRUCTURE, 4, "now", 40) + past(USER, 1, "other", 40) + past(INFRASTRUCTURE, 4, "now", 40), id="not in a row"
+            past_failures(INFRASTRUCTURE, 4, "now", 40) + past_failures(USER, 1, "other", 40) + past_failures(INFRASTRUCTURE, 4, "now", 40),
+            id="not in a row",
         ),
-        pytest.param(past(INFRASTRUCTURE, 9, "now", 40, ago=90_000), id="out of the window"),
+        pytest.param(past_failures(INFRASTRUCTURE, 9, "now", 40, ago=90_000), id="out of the window"),
     ],
 )
 def test_only_equal_failures_in_a_row_at_one_step_count_as_repeats(before: tuple[Failure, ...]) -> None:
-    assert charge_failure(training(before, **LARGE), NOW, verdict(INFRASTRUCTURE))[1] is None
+    assert charge_failure(training(before, **LARGE_BUDGETS), NOW, verdict(INFRASTRUCTURE))[1] is None
 
 
 @pytest.mark.parametrize(
@@ -165,12 +184,12 @@ def test_only_equal_failures_in_a_row_at_one_step_count_as_repeats(before: tuple
 )
 def test_a_script_without_steps_is_only_held_to_its_budget(kind: FailureClass, before: int, reason: str | None) -> None:
     """Here a missing step does not prove a lack of progress. A repeated user error at the same place does."""
-    _, stop = charge_failure(training(past(kind, before, "now", None), reports_steps=False, **LARGE), NOW, verdict(kind))
+    _, stop = charge_failure(training(past_failures(kind, before, "now", None), reports_steps=False, **LARGE_BUDGETS), NOW, verdict(kind))
     assert (stop and stop[0]) == reason
 
 
 def test_failures_of_earlier_attempts_count() -> None:
-    fresh = new_group(spec(prior_failures=past(INFRASTRUCTURE, 20), prior_best_step=40), NOW)
+    fresh = new_group(spec(prior_failures=past_failures(INFRASTRUCTURE, 20), prior_best_step=40), NOW)
     after, stop = charge_failure(fresh, NOW, verdict(INFRASTRUCTURE))
     assert len(after.history.failures) == 21
     assert stop == ("BudgetSpent", "the budget of 20 restarts without a new step is spent", "LOST")
@@ -179,14 +198,14 @@ def test_failures_of_earlier_attempts_count() -> None:
 @pytest.mark.parametrize(("second_end", "stops"), [("a", True), ("b", False)])
 def test_long_signatures_take_little_room_and_stay_distinct(second_end: str, stops: bool) -> None:
     start = "x" * 20_000
-    charged, _ = charge_failure(training(**LARGE), NOW, verdict(USER, start + "a"))
+    charged, _ = charge_failure(training(**LARGE_BUDGETS), NOW, verdict(USER, start + "a"))
     charged, stop_reason = charge_failure(charged, NOW, verdict(USER, start + second_end))
     assert (stop_reason is not None) == stops
     assert len(repr(charged.history.failures)) < 1000
 
 
-def follow(before: Group, failure: FailureVerdict, steps: list[int]) -> str:
-    """Fail at each step. Return a letter for each failure: restart, Lost or Failed."""
+def fail_at_steps(before: Group, failure: FailureVerdict, steps: list[int]) -> str:
+    """Fail at each step. Return a letter for each failure: r (ranks restart), L (attempt lost) or F (job failed)."""
     letters = ""
     for step in steps:
         before, stop = charge_failure(before.with_progress(best_step=step, counted_step=step), NOW, failure)
@@ -212,53 +231,57 @@ def follow(before: Group, failure: FailureVerdict, steps: list[int]) -> str:
         pytest.param(USER, {"cause": FailureCause.INCOMPLETE}, [5], "F", id="a known error"),
     ],
 )
-def test_what_follows_with_default_settings(kind: FailureClass, facts: dict[str, Any], steps: list[int], expected: str) -> None:
-    assert follow(training(max_user_errors="auto"), replace(verdict(kind), **facts), steps) == expected
+def test_default_budgets_restart_then_lose_the_attempt_or_fail_the_job(
+    kind: FailureClass, facts: dict[str, Any], steps: list[int], expected: str
+) -> None:
+    assert fail_at_steps(training(max_user_errors="auto"), replace(verdict(kind), **facts), steps) == expected
 
 
 @pytest.mark.parametrize("facts", [{"os_state": "D"}, {"exit_code": 1, "tail": "Connection refused"}])
 def test_a_script_that_has_trained_waits_for_a_disk_or_a_connection(facts: dict[str, Any]) -> None:
     before = replace(training(), ranks=(replace(rank(1), **facts),))
-    assert follow(before, verdict(UNKNOWN), [5] * 30) == "rr" + "L" * 28
+    assert fail_at_steps(before, verdict(UNKNOWN), [5] * 30) == "rr" + "L" * 28
 
 
 @pytest.mark.parametrize(("signal", "end"), [(11, "LF"), (9, "LL")])
 def test_only_its_own_crashes_end_a_script_without_steps(signal: int, end: str) -> None:
-    assert follow(training(reports_steps=False), replace(verdict(INFRASTRUCTURE), signal=signal), [0] * 22) == "r" * 20 + end
+    assert fail_at_steps(training(reports_steps=False), replace(verdict(INFRASTRUCTURE), signal=signal), [0] * 22) == "r" * 20 + end
 
 
 def test_a_leak_ends_a_script_that_starts_over() -> None:
-    assert follow(training(reports_steps=False), verdict(MEMORY), [90, 80, 85, 88]) == "rrrF"
+    assert fail_at_steps(training(reports_steps=False), verdict(MEMORY), [90, 80, 85, 88]) == "rrrF"
 
 
 @pytest.mark.parametrize(("report", "expected"), [(NEVER_RESTORES, "F"), (DECLARED, "r")])
 def test_only_a_job_that_resumes_gets_another_try(report: Any, expected: str) -> None:
     before = training(max_user_errors="auto").with_protection(report=report)
-    assert follow(before, replace(verdict(USER), cause=FailureCause.EXCEPTION), [5]) == expected
+    assert fail_at_steps(before, replace(verdict(USER), cause=FailureCause.EXCEPTION), [5]) == expected
 
 
 @pytest.mark.parametrize(("kind", "gain", "kept"), [(INFRASTRUCTURE, 1, KEPT_FAILURES), (INFRASTRUCTURE, 0, 401), (USER, 1, 401)])
 def test_a_large_budget_keeps_only_the_failures_that_it_may_count(kind: FailureClass, gain: int, kept: int) -> None:
-    failures = tuple(replace(failure, step=1 + gain * number) for number, failure in enumerate(past(kind, 400)))
+    failures = tuple(replace(failure, step=1 + gain * number) for number, failure in enumerate(past_failures(kind, 400)))
     before = training(failures, max_infrastructure=1000, max_user_errors=1000).with_progress(best_step=failures[-1].step)
     assert len(charge_failure(before, NOW, verdict(kind))[0].history.failures) == kept
 
 
 def test_a_flood_of_failures_is_bounded_and_refills_no_other_budget() -> None:
-    after, _ = charge_failure(training(past(USER, 1) + past(INFRASTRUCTURE, 500)), NOW, verdict(INFRASTRUCTURE))
+    after, _ = charge_failure(training(past_failures(USER, 1) + past_failures(INFRASTRUCTURE, 500)), NOW, verdict(INFRASTRUCTURE))
     assert [f.kind for f in after.history.failures] == [USER] + [INFRASTRUCTURE] * (20 + KEPT_FAILURES)
 
 
 def test_the_steps_after_a_rollback_earn_another_try() -> None:
     error = replace(verdict(USER), cause=FailureCause.EXCEPTION)
     once, _ = charge_failure(training(max_user_errors="auto"), NOW, error)
-    assert follow(record_rollback_target(abandon_states(once, FailureCause.NON_FINITE, 0, 50), NOTHING, NOW), error, [20, 20]) == "rF"
+    assert (
+        fail_at_steps(record_rollback_target(abandon_states(once, FailureCause.NON_FINITE, 0, 50), NOTHING, NOW), error, [20, 20]) == "rF"
+    )
 
 
 @pytest.mark.parametrize(("cause", "expected"), [(FailureCause.EXCEPTION, "rF"), (FailureCause.EXIT_CODE, "FF")])
 def test_another_exception_at_the_same_step_earns_a_last_try(cause: FailureCause, expected: str) -> None:
     once, _ = charge_failure(training(max_user_errors="auto"), NOW, replace(verdict(USER, "first"), cause=cause))
-    assert follow(once, replace(verdict(USER, "second"), cause=cause), [40, 40]) == expected
+    assert fail_at_steps(once, replace(verdict(USER, "second"), cause=cause), [40, 40]) == expected
 
 
 @pytest.mark.parametrize(("signal", "facts"), [(9, {}), (11, {"os_state": "D"})])
@@ -266,4 +289,4 @@ def test_excused_failures_do_not_count_against_the_script(signal: int, facts: di
     before = replace(training(), ranks=(rank(1, **facts),))
     for _ in range(30):
         before, _ = charge_failure(before, NOW, replace(verdict(INFRASTRUCTURE), signal=signal))
-    assert follow(replace(before, ranks=()), replace(verdict(INFRASTRUCTURE), signal=11), [40] * 7) == "LLLLLLF"
+    assert fail_at_steps(replace(before, ranks=()), replace(verdict(INFRASTRUCTURE), signal=11), [40] * 7) == "LLLLLLF"

@@ -18,7 +18,7 @@ from tests.workers.make import (
     spec,
     status,
 )
-from tests.workers.policy.sample_stacks import BARRIER, ON_A_LOCK, REDUCE, SLEEPS, still
+from tests.workers.policy.sample_stacks import BARRIER, ON_A_LOCK, REDUCE, SLEEPS, idle_stacks
 from workers.contract.agent_messages import KernelWait, RankStacks
 from workers.policy.machine import decide_group
 from workers.policy.model.actions import TakeStacks
@@ -27,10 +27,10 @@ from workers.policy.model.observation import GroupObservation
 from workers.policy.model.states import Training
 from workers.policy.recovery.rank_watch import AGAIN_S, LOST_S, STACKS_S
 
-STUCK = (still(0, REDUCE), still(1, ON_A_LOCK))
-WORKS = (still(0, REDUCE), still(1, SLEEPS, KernelWait.SOMETHING))
-OTHERS = (still(0, REDUCE), still(1, BARRIER))
-ASKED = TRAINS.with_generation(stacks_asked_at=NOW - 3)
+STUCK = (idle_stacks(0, REDUCE), idle_stacks(1, ON_A_LOCK))
+ONE_MAY_BE_WORKING = (idle_stacks(0, REDUCE), idle_stacks(1, SLEEPS, KernelWait.SOMETHING))
+DEADLOCKED = (idle_stacks(0, REDUCE), idle_stacks(1, BARRIER))
+STACKS_REQUESTED = TRAINS.with_generation(stacks_asked_at=NOW - 3)
 
 
 def hung(stacks: tuple[RankStacks, ...], *answers: float | None, age: float = 12.0) -> GroupObservation:
@@ -42,9 +42,11 @@ def hung(stacks: tuple[RankStacks, ...], *answers: float | None, age: float = 12
 @pytest.mark.parametrize(
     ("before", "seen", "actions", "reason", "look_again_in"),
     [
-        pytest.param(TRAINS, hung(STUCK, None, None, age=7), (), "Training", 1.05, id="too early"),
-        pytest.param(TRAINS, hung(STUCK, None, None), (TakeStacks(NOW),), "Examining", STACKS_S, id="asked at once"),
-        pytest.param(ASKED, hung(STUCK, NOW - 3, None), (TakeStacks(NOW - 3),), "Examining", STACKS_S - 3, id="one has not answered"),
+        pytest.param(TRAINS, hung(STUCK, None, None, age=7), (), "Training", 1.05, id="too early to take stacks"),
+        pytest.param(TRAINS, hung(STUCK, None, None), (TakeStacks(NOW),), "Examining", STACKS_S, id="stacks are requested"),
+        pytest.param(
+            STACKS_REQUESTED, hung(STUCK, NOW - 3, None), (TakeStacks(NOW - 3),), "Examining", STACKS_S - 3, id="one has not answered"
+        ),
         pytest.param(
             TRAINS.with_generation(stacks_asked_at=NOW - 20),
             hung(STUCK, NOW - 20, None, age=30),
@@ -53,26 +55,35 @@ def hung(stacks: tuple[RankStacks, ...], *answers: float | None, age: float = 12
             REPEAT_S,
             id="one has not answered for long",
         ),
-        pytest.param(ASKED, hung(STUCK, NOW - 3, NOW - 99), (TakeStacks(NOW - 3),), "Examining", STACKS_S - 3, id="an old answer"),
-        pytest.param(ASKED, hung(STUCK, NOW - 3, NOW - 3), STOP, "hang", 1, id="stuck for certain"),
-        pytest.param(ASKED, hung(OTHERS, NOW - 3, NOW - 3), STOP, "hang", 1, id="a deadlock of two collectives"),
-        pytest.param(ASKED, hung(WORKS, NOW - 3, NOW - 3), (), "Training", AGAIN_S - 3, id="one may still work"),
+        pytest.param(
+            STACKS_REQUESTED, hung(STUCK, NOW - 3, NOW - 99), (TakeStacks(NOW - 3),), "Examining", STACKS_S - 3, id="an old answer"
+        ),
+        pytest.param(STACKS_REQUESTED, hung(STUCK, NOW - 3, NOW - 3), STOP, "hang", 1, id="stuck for certain"),
+        pytest.param(STACKS_REQUESTED, hung(DEADLOCKED, NOW - 3, NOW - 3), STOP, "hang", 1, id="a deadlock of two collectives"),
+        pytest.param(STACKS_REQUESTED, hung(ONE_MAY_BE_WORKING, NOW - 3, NOW - 3), (), "Training", AGAIN_S - 3, id="one may still work"),
         pytest.param(
             TRAINS.with_generation(stacks_asked_at=NOW - AGAIN_S),
-            hung(WORKS, NOW - AGAIN_S, NOW - AGAIN_S),
+            hung(ONE_MAY_BE_WORKING, NOW - AGAIN_S, NOW - AGAIN_S),
             (TakeStacks(NOW),),
             "Examining",
             STACKS_S,
-            id="looked at again",
+            id="stacks are requested again",
         ),
-        pytest.param(ASKED, hung(WORKS, NOW - 3, NOW - 3, age=60), (), "Training", 27, id="a longer pause is looked at less often"),
+        pytest.param(
+            STACKS_REQUESTED,
+            hung(ONE_MAY_BE_WORKING, NOW - 3, NOW - 3, age=60),
+            (),
+            "Training",
+            27,
+            id="a longer pause is looked at less often",
+        ),
         pytest.param(
             TRAINS.with_generation(stacks_asked_at=NOW - 99),
-            hung(WORKS, NOW - 99, NOW - 99),
+            hung(ONE_MAY_BE_WORKING, NOW - 99, NOW - 99),
             (TakeStacks(NOW),),
             "Examining",
             STACKS_S,
-            id="of before",
+            id="the stacks are from an earlier pause",
         ),
         pytest.param(
             TRAINS.with_generation(stacks_asked_at=NOW - LOST_S),
@@ -82,10 +93,12 @@ def hung(stacks: tuple[RankStacks, ...], *answers: float | None, age: float = 12
             STACKS_S,
             id="a missing answer proves nothing",
         ),
-        pytest.param(ASKED, hung(WORKS, NOW - 3, NOW - 3, age=601), STOP, "hang", 1, id="over its limit, whatever it does"),
+        pytest.param(
+            STACKS_REQUESTED, hung(ONE_MAY_BE_WORKING, NOW - 3, NOW - 3, age=601), STOP, "hang", 1, id="over its limit, whatever it does"
+        ),
         pytest.param(
             TRAINS.with_generation(stacks_asked_at=NOW - STACKS_S),
-            hung(WORKS, None, None, age=601),
+            hung(ONE_MAY_BE_WORKING, None, None, age=601),
             STOP,
             "hang",
             1,
@@ -93,14 +106,16 @@ def hung(stacks: tuple[RankStacks, ...], *answers: float | None, age: float = 12
         ),
     ],
 )
-def test_from_silence_to_a_verdict(before: Group, seen: GroupObservation, actions: object, reason: str, look_again_in: float) -> None:
+def test_silent_ranks_are_examined_and_stopped_only_on_proof_or_at_the_limit(
+    before: Group, seen: GroupObservation, actions: object, reason: str, look_again_in: float
+) -> None:
     decision = decide_group(before, seen, NOW)
     assert (decision.actions, reason_of(decision)) == (actions, reason)
     assert decision.look_again_at == pytest.approx(NOW + look_again_in)
 
 
 def test_the_stacks_decide_who_is_blamed_and_stay_in_the_incident() -> None:
-    (incident,) = decide_group(ASKED, hung(STUCK, NOW - 3, NOW - 3), NOW).group.history.incidents
+    (incident,) = decide_group(STACKS_REQUESTED, hung(STUCK, NOW - 3, NOW - 3), NOW).group.history.incidents
     assert (incident.cause, incident.blamed_rank, incident.blamed_node, incident.at) == ("hang", 1, "n1", pytest.approx(NOW - 12))
     assert incident.stacks == {0: "\n".join(REDUCE), 1: "\n".join(ON_A_LOCK)}
     assert incident.excerpt == "\n".join(ON_A_LOCK)
@@ -110,16 +125,16 @@ def test_the_stacks_decide_who_is_blamed_and_stay_in_the_incident() -> None:
 
 
 def test_the_user_hears_once_of_each_place_that_takes_long() -> None:
-    assert decide_group(ASKED, hung(WORKS, NOW - 3, NOW - 3, age=12), NOW).group.event_log.events == ()
-    first = decide_group(ASKED, hung(WORKS, NOW - 3, NOW - 3, age=62), NOW).group
+    assert decide_group(STACKS_REQUESTED, hung(ONE_MAY_BE_WORKING, NOW - 3, NOW - 3, age=12), NOW).group.event_log.events == ()
+    first = decide_group(STACKS_REQUESTED, hung(ONE_MAY_BE_WORKING, NOW - 3, NOW - 3, age=62), NOW).group
     (event,) = first.event_log.events
     assert (event.reason, event.rank) == ("LongPause", 1)
     assert event.message.startswith("rank 1 has been in stuck() (train.py:7) for 62 s; other ranks wait for it")
-    assert decide_group(first, hung(WORKS, NOW - 3, NOW - 3, age=62), NOW).group.event_log.events == first.event_log.events
+    assert decide_group(first, hung(ONE_MAY_BE_WORKING, NOW - 3, NOW - 3, age=62), NOW).group.event_log.events == first.event_log.events
 
 
 def test_a_group_that_makes_progress_is_not_ended_and_gets_a_new_stack_request_next_time() -> None:
-    after = decide_group(ASKED, ranks_seen(rank(0), rank(1)), NOW)
+    after = decide_group(STACKS_REQUESTED, ranks_seen(rank(0), rank(1)), NOW)
     assert (type(after.group.state), after.actions, after.reason, after.group.generation.stacks_asked_at) == (
         Training,
         (),
@@ -137,22 +152,29 @@ def test_the_longest_pause_that_went_well_is_remembered_over_generations() -> No
 
 
 @pytest.mark.parametrize(
-    ("hang_s", "step", "idle", "stacks", "said"),
+    ("hang_s", "step", "idle", "stacks", "evidence"),
     [
-        pytest.param("auto", 40, (5000, 9), WORKS, None, id="one rank evaluates"),
-        pytest.param("auto", None, (5000, 9), WORKS, None, id="also before the first step after a restart"),
-        pytest.param("auto", 40, (5000, 599), WORKS, None, id="slowly"),
-        pytest.param("auto", 40, (5000, 601), WORKS, "no step for 5000.0 s and no sign of progress for 601.0 s; ", id="then it hangs"),
-        pytest.param("auto", 40, (5000, 5000), WORKS, "no step for 5000.0 s; ", id="no progress"),
+        pytest.param("auto", 40, (5000, 9), ONE_MAY_BE_WORKING, None, id="one rank evaluates"),
+        pytest.param("auto", None, (5000, 9), ONE_MAY_BE_WORKING, None, id="one rank works before the first step after a restart"),
+        pytest.param("auto", 40, (5000, 599), ONE_MAY_BE_WORKING, None, id="the last progress is just within the limit"),
+        pytest.param(
+            "auto",
+            40,
+            (5000, 601),
+            ONE_MAY_BE_WORKING,
+            "no step for 5000.0 s and no sign of progress for 601.0 s; ",
+            id="the last progress is just over the limit",
+        ),
+        pytest.param("auto", 40, (5000, 5000), ONE_MAY_BE_WORKING, "no step for 5000.0 s; ", id="no progress"),
         pytest.param("auto", 40, (5000, 9), STUCK, "no step for 5000.0 s and no sign of progress for 9.0 s; ", id="a proof needs no limit"),
-        pytest.param(600.0, 40, (5000, 9), WORKS, "no step for 5000.0 s; ", id="the user's limit is hard"),
+        pytest.param(600.0, 40, (5000, 9), ONE_MAY_BE_WORKING, "no step for 5000.0 s; ", id="the user's limit is hard"),
     ],
 )
 def test_the_automatic_limit_counts_from_the_last_sign_of_progress(
-    hang_s: float | str, step: int | None, idle: tuple[float, float], stacks: tuple[RankStacks, ...], said: str | None
+    hang_s: float | str, step: int | None, idle: tuple[float, float], stacks: tuple[RankStacks, ...], evidence: str | None
 ) -> None:
     ranks = [rank(n, step=step, step_at=NOW - 5000, started_at=NOW - 9999) for n in range(2)]
     seen = look(*(status(n, ranks[n], seconds_since_progress={n: idle[n]}, stacks_asked_at=NOW - 3, stacks=(stacks[n],)) for n in range(2)))
-    decision = decide_group(replace(ASKED, spec=spec(hang_s=hang_s)), seen, NOW)
-    assert [incident.evidence[: len(said or "")] for incident in decision.group.history.incidents] == ([said] if said else [])
+    decision = decide_group(replace(STACKS_REQUESTED, spec=spec(hang_s=hang_s)), seen, NOW)
+    assert [incident.evidence[: len(evidence or "")] for incident in decision.group.history.incidents] == ([evidence] if evidence else [])
     assert NOW < (decision.look_again_at or 0) <= NOW + max(REPEAT_S, 600.05 - idle[1])

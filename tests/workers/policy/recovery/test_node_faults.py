@@ -47,10 +47,10 @@ from workers.policy.recovery.budget import charge_failure
 from workers.policy.recovery.node_faults import LATE_FAULT_S, STUCK_S
 
 XID = NodeFault("GPU 0 stopped working (XID 79)", is_fatal=True)
-BROKEN = Assignment(draining=frozenset({1}), sick={1: XID})
+N1_BROKEN = Assignment(draining=frozenset({1}), sick={1: XID})
 ON_GPUS = replace(TRAINS, spec=spec(gpus_per_node=1))
-ECC = ended(1, 1, error=error("RuntimeError", "CUDA error: uncorrectable ECC error encountered"))
-NCCL = ended(
+ECC_ERROR = ended(1, 1, error=error("RuntimeError", "CUDA error: uncorrectable ECC error encountered"))
+NCCL_ERROR = ended(
     1,
     1,
     error=error(
@@ -63,7 +63,7 @@ SPARE = (AgentObservation(2, status(2)),)
 SAVED = (CheckpointSaved(committed(40)), CheckpointVerified(VerifyCheckpoint(committed(40).url), None, 0.1))
 
 
-@pytest.mark.parametrize(("before", "failed"), [(ON_GPUS, RAISED), (TRAINS, ECC)], ids=["any error on GPUs", "an error of a GPU"])
+@pytest.mark.parametrize(("before", "failed"), [(ON_GPUS, RAISED), (TRAINS, ECC_ERROR)], ids=["any error on GPUs", "an error of a GPU"])
 @pytest.mark.parametrize("health", [None, HealthReading(GENERATION - 1)], ids=["no reading", "an old reading"])
 def test_a_failure_that_a_gpu_may_have_caused_waits_for_the_health(before: Group, failed: RankReport, health: HealthReading | None) -> None:
     decision = decide_group(before, ranks_seen(rank(0), failed, health=health), NOW)
@@ -86,7 +86,7 @@ def test_a_kill_from_outside_does_not_wait_for_the_health() -> None:
 
 
 @pytest.mark.parametrize(("faults", "reason"), [({}, "UserError"), ({1: XID}, "hardware"), ({0: XID}, "hardware")])
-def test_the_health_decides_whose_error_it_is(faults: dict[int, NodeFault], reason: str) -> None:
+def test_an_exception_is_the_users_only_if_no_node_has_a_gpu_fault(faults: dict[int, NodeFault], reason: str) -> None:
     decision = decide_group(ON_GPUS, ranks_seen(rank(0), RAISED, health=HealthReading(GENERATION, faults)), NOW)
     assert summarize(decision) == (Stopping, STOP, reason)
     assert decision.group.history.incidents[-1].blamed_node == f"n{next(iter(faults), 1)}"
@@ -94,9 +94,9 @@ def test_the_health_decides_whose_error_it_is(faults: dict[int, NodeFault], reas
 
 def test_a_fatal_fault_stops_the_ranks_at_once_and_is_one_incident() -> None:
     writing = frozenset({SaveCheckpoint(GENERATION, 30)})
-    stopping = decide_group(WITH_SPARE, ranks_seen(rank(0), rank(1), assignment=BROKEN, inactive_agents=SPARE, tasks=writing), NOW)
+    stopping = decide_group(WITH_SPARE, ranks_seen(rank(0), rank(1), assignment=N1_BROKEN, inactive_agents=SPARE, tasks=writing), NOW)
     assert summarize(stopping) == (Stopping, STOP, "hardware")
-    after = decide_group(stopping.group, look(*LEFT_40, assignment=BROKEN, inactive_agents=SPARE), NOW).group
+    after = decide_group(stopping.group, look(*LEFT_40, assignment=N1_BROKEN, inactive_agents=SPARE), NOW).group
     (incident,) = after.history.incidents
     assert after.spec.active_indexes == (0, 2)
     assert (incident.blamed_node, incident.action, incident.message.count("XID 79")) == ("n1", "replace_node", 1)
@@ -115,16 +115,16 @@ def fail_twice(first: RankReport, second: RankReport, **changes: Any) -> Group:
     return decide_group(launching, seen, NOW + 6 + LATE_FAULT_S).group
 
 
-@pytest.mark.parametrize("second", [ECC, RAISED])
+@pytest.mark.parametrize("second", [ECC_ERROR, RAISED])
 def test_a_second_failure_of_a_gpu_without_a_known_fault_loses_the_attempt(second: RankReport) -> None:
-    after = fail_twice(ECC, second)
+    after = fail_twice(ECC_ERROR, second)
     assert (outcome_of(after), after.ending.reason) == (Outcome.LOST, "CannotStart")
     assert [(each.cause, each.blamed_node, each.action) for each in after.history.incidents] == [("hardware", "n1", "relaunch")]
 
 
 @pytest.mark.parametrize(("first_step_at", "count"), [(None, 1), (NOW + 5.5, 2)], ids=["no step", "a step"])
 def test_an_outage_is_one_incident_until_ranks_make_a_step(first_step_at: float | None, count: int) -> None:
-    history = fail_twice(NCCL, NCCL, first_step_at=first_step_at).history
+    history = fail_twice(NCCL_ERROR, NCCL_ERROR, first_step_at=first_step_at).history
     assert [incident.cause for incident in history.incidents] == ["network"] * count
     assert history.incidents[0].at == NOW - LATE_FAULT_S
     assert len(history.failures) == 2
@@ -141,11 +141,11 @@ def test_a_process_that_survives_sigkill_soon_breaks_its_node(stuck_s: float, re
 
 
 def decide_without_spare(before: Group, later_s: float, *results: Any) -> GroupDecision:
-    return decide_group(before, look(*LEFT_40, assignment=BROKEN, task_results=results), NOW + later_s)
+    return decide_group(before, look(*LEFT_40, assignment=N1_BROKEN, task_results=results), NOW + later_s)
 
 
 def save_without_spare(before: Group) -> Group:
-    stopping = decide_group(before, ranks_seen(rank(0), rank(1), assignment=BROKEN), NOW).group
+    stopping = decide_group(before, ranks_seen(rank(0), rank(1), assignment=N1_BROKEN), NOW).group
     waiting = decide_without_spare(stopping, 0)
     assert short(waiting) == (Gathering, (), "WaitingForNodes")
     saving = decide_without_spare(waiting.group, GRANT_S)

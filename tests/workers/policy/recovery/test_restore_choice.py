@@ -117,7 +117,7 @@ from workers.policy.recovery.restore_choice import STORAGE_S
             Restoring,
             (StageCheckpoint(found(30).url),),
             "ReadingCheckpoint",
-            id="found bad before",
+            id="a checkpoint that was found damaged before is skipped",
         ),
         pytest.param(idle(catalog=(found(36, "a"), found(30, "b"))), {}, Ended, (), "NoValidCheckpoint", id="all damaged"),
         pytest.param(
@@ -142,7 +142,7 @@ from workers.policy.recovery.restore_choice import STORAGE_S
             Restoring,
             (ReadCatalog(NOW - 10),),
             "CheckpointUnreadable",
-            id="it is not passed over for an older state in memory either",
+            id="an unreadable checkpoint is not skipped for an older state in memory",
         ),
         pytest.param(
             idle(catalog=(found(36, "format 99", RestoreRejection.UNSUITED), found(30))),
@@ -150,7 +150,7 @@ from workers.policy.recovery.restore_choice import STORAGE_S
             Ended,
             (),
             "NoValidCheckpoint",
-            id="of a newer version",
+            id="the newest checkpoint has an unknown format",
         ),
         pytest.param(idle(catalog=()), {}, Launching, launch(NOTHING), "Launching", id="nothing anywhere"),
         pytest.param(
@@ -163,7 +163,9 @@ from workers.policy.recovery.restore_choice import STORAGE_S
         ),
     ],
 )
-def test_where_the_state_comes_from(seen: GroupObservation, changes: dict[str, Any], state: type[State], actions: Any, reason: str) -> None:
+def test_a_restart_takes_the_newest_valid_state_from_memory_or_storage(
+    seen: GroupObservation, changes: dict[str, Any], state: type[State], actions: Any, reason: str
+) -> None:
     decision = decide_group(group(Restoring(NOW - 10), **changes), seen, NOW)
     assert short(decision) == (state, actions, reason)
     assert decision.look_again_at == (None if state is Ended else NOW + 1)
@@ -205,14 +207,20 @@ def staged_36(*problems: RestoreRejection | None) -> GroupObservation:
     [
         pytest.param((None, RestoreRejection.NO_ROOM), Outcome.LOST, "CannotStart", id="another node may have room"),
         pytest.param(
-            (RestoreRejection.UNSUITED, RestoreRejection.UNSUITED), Outcome.FAILED, "NoValidCheckpoint", id="of another number of ranks"
+            (RestoreRejection.UNSUITED, RestoreRejection.UNSUITED),
+            Outcome.FAILED,
+            "NoValidCheckpoint",
+            id="the checkpoint does not suit the job",
         ),
         pytest.param(
-            (RestoreRejection.UNREADABLE, RestoreRejection.NO_ROOM), Outcome.LOST, "CannotStart", id="the more certain one counts"
+            (RestoreRejection.UNREADABLE, RestoreRejection.NO_ROOM),
+            Outcome.LOST,
+            "CannotStart",
+            id="no room on one node outweighs a read error on another",
         ),
     ],
 )
-def test_a_valid_checkpoint_that_cannot_be_had_is_not_called_damaged(problems: Any, outcome: Outcome, reason: str) -> None:
+def test_a_valid_checkpoint_that_cannot_be_staged_is_not_marked_damaged(problems: Any, outcome: Outcome, reason: str) -> None:
     """An older one would lose steps that are there."""
     decision = decide_group(STAGING_36, staged_36(*problems), NOW)
     assert short(decision) == (Ended, (), reason)

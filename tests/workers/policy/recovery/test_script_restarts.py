@@ -26,64 +26,66 @@ AFTER_STEPS: dict[str, Any] = {"counted": True, "step": 9, "first_step_at": NOW 
 TRAINING = Training(NOW - 10)
 
 
-def unadapted(state: State = TRAINING, failures: tuple[Failure, ...] = (), **restart: Any) -> Group:
+def job_without_snapshots(state: State = TRAINING, failures: tuple[Failure, ...] = (), **restart: Any) -> Group:
     return group(state, given=spec(1, max_user_errors="auto", **restart), reports_steps=False, best_step=None, failures=failures)
 
 
-def after(before: Group, report: RankReport, checkpoint: str | None = None) -> Group:
+def group_after(before: Group, report: RankReport, checkpoint: str | None = None) -> Group:
     return decide_group(before, look(status(0, report, script_checkpoint=ScriptCheckpointStatus(fingerprint=checkpoint))), NOW).group
 
 
 def test_an_unprotected_script_restarts_after_a_fault() -> None:
-    assert after(unadapted(), replace(KILLED, **AFTER_STEPS)).state == Stopping(NOW)
+    assert group_after(job_without_snapshots(), replace(KILLED, **AFTER_STEPS)).state == Stopping(NOW)
 
 
 def test_an_unprotected_script_does_not_restart_after_its_own_error() -> None:
-    assert after(unadapted(), replace(RAISED, **AFTER_STEPS)).ending.outcome is Outcome.FAILED
+    assert group_after(job_without_snapshots(), replace(RAISED, **AFTER_STEPS)).ending.outcome is Outcome.FAILED
 
 
 def test_an_unprotected_script_restarts_if_its_launcher_hides_a_kill() -> None:
-    assert after(unadapted(), replace(ENDED, exit_code=1, lost_training=True, **AFTER_STEPS)).state == Stopping(NOW)
+    assert group_after(job_without_snapshots(), replace(ENDED, exit_code=1, lost_training=True, **AFTER_STEPS)).state == Stopping(NOW)
 
 
 def test_a_script_with_its_own_checkpoints_gets_another_try_without_visible_steps() -> None:
-    assert after(unadapted(resume=ResumePolicy("*.npz")), RAISED).state == Stopping(NOW)
+    assert group_after(job_without_snapshots(resume=ResumePolicy("*.npz")), RAISED).state == Stopping(NOW)
 
 
 def test_an_error_at_a_restart_points_to_the_files_of_the_first_start() -> None:
-    assert "Files of its first start" in after(unadapted().with_progress(counted_step=9), RAISED).ending.message
+    assert "Files of its first start" in group_after(job_without_snapshots().with_progress(counted_step=9), RAISED).ending.message
 
 
 def test_an_error_at_the_first_start_points_to_no_files() -> None:
-    assert "Files" not in after(unadapted(), RAISED).ending.message
+    assert "Files" not in group_after(job_without_snapshots(), RAISED).ending.message
 
 
 @pytest.mark.parametrize(("report", "reason"), [(KILLED, "BudgetSpent"), (RAISED, "UserError")])
 def test_a_failure_ends_a_job_that_forbids_restarts(report: RankReport, reason: str) -> None:
-    result = after(unadapted(enabled=False), report).ending
+    result = group_after(job_without_snapshots(enabled=False), report).ending
     assert (result.outcome, result.reason) == (Outcome.FAILED, reason)
 
 
 @pytest.mark.parametrize(("generation", "outcome"), [(-1, None), (0, Outcome.FAILED)])
 def test_a_job_that_forbids_restarts_starts_only_once(generation: int, outcome: Outcome | None) -> None:
-    before = unadapted(Gathering(NOW - 10), enabled=False).with_generation(number=generation)
+    before = job_without_snapshots(Gathering(NOW - 10), enabled=False).with_generation(number=generation)
     assert outcome_of(decide_group(before, look(idle().agents[0]), NOW).group) is outcome
 
 
 def test_an_error_before_the_first_step_rejects_the_checkpoint() -> None:
-    restarting = after(unadapted(), RAISED, checkpoint="abc")
+    restarting = group_after(job_without_snapshots(), RAISED, checkpoint="abc")
     assert (restarting.state, list_rejected(restarting.history.failures)) == (Stopping(NOW), ("abc",))
 
 
 @pytest.mark.parametrize("report", [replace(RAISED, **AFTER_STEPS), KILLED], ids=["after a step", "killed"])
 def test_other_failures_reject_no_checkpoint(report: RankReport) -> None:
-    assert list_rejected(after(unadapted(), report, checkpoint="abc").history.failures) == ()
+    assert list_rejected(group_after(job_without_snapshots(), report, checkpoint="abc").history.failures) == ()
 
 
 @pytest.mark.parametrize(
     ("incidents", "outcome"), [((recovery().incident,), Outcome.FAILED), ((), None)], ids=["at once", "after a suspend"]
 )
-def test_a_second_such_error_ends_the_job_only_if_it_follows_at_once(incidents: tuple[Incident, ...], outcome: Outcome | None) -> None:
+def test_a_second_rejected_checkpoint_ends_the_job_only_if_it_follows_at_once(
+    incidents: tuple[Incident, ...], outcome: Outcome | None
+) -> None:
     first = Failure(NOW - 60, FailureClass.UNKNOWN, "exception", "own_checkpoint abc", None)
-    before = unadapted(failures=(first,)).with_history(incidents=incidents)
-    assert outcome_of(after(before, RAISED, checkpoint="def")) is outcome
+    before = job_without_snapshots(failures=(first,)).with_history(incidents=incidents)
+    assert outcome_of(group_after(before, RAISED, checkpoint="def")) is outcome

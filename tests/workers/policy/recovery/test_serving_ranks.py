@@ -32,7 +32,7 @@ from workers.policy.model.group import Group, GroupDecision
 from workers.policy.model.states import State, Stopping, Terminating, Training
 
 ROLES = ("chief", "worker", "worker", "ps")
-ALL = "restart_in_place"
+RESTART = "restart_in_place"
 
 
 def training(**limits: Any) -> Group:
@@ -68,21 +68,21 @@ EXAMINED = TRAINS.with_generation(stacks_asked_at=NOW - 1)
 REMOTE = "Detected at node loss. Additional GRPC error information from remote target /job:{}/replica:0/task:0 grpc_status:{}"
 BAD_LABEL, PS_GONE = error("InvalidArgumentError", REMOTE.format("worker", 3)), error("UnavailableError", REMOTE.format("ps", 14))
 NO_FILE = error("NotFoundError", REMOTE.format("worker", 5))
-WAITS = rank(0, step_at=NOW - 10)
+WAITING_CHIEF = rank(0, step_at=NOW - 10)
 
 
 @pytest.mark.parametrize(
     ("before", "ranks", "state", "expected", "outcome"),
     [
         pytest.param(TRAINS, [], Training, [], None, id="all run"),
-        pytest.param(TRAINS, [killed(1)], Stopping, [("signal", 1, ALL)], None, id="a worker is killed"),
-        pytest.param(TRAINS, [killed(3)], Stopping, [("signal", 3, ALL)], None, id="the server is killed"),
-        pytest.param(TRAINS, [killed(1), killed(3)], Stopping, [("signal", 1, ALL)], None, id="both are killed"),
+        pytest.param(TRAINS, [killed(1)], Stopping, [("signal", 1, RESTART)], None, id="a worker is killed"),
+        pytest.param(TRAINS, [killed(3)], Stopping, [("signal", 3, RESTART)], None, id="the server is killed"),
+        pytest.param(TRAINS, [killed(1), killed(3)], Stopping, [("signal", 1, RESTART)], None, id="a worker and the server are killed"),
         pytest.param(
             TRAINS,
             [ended(0, 1, NOW - 1, error=PS_GONE), killed(3)],
             Stopping,
-            [("signal", 3, ALL)],
+            [("signal", 3, RESTART)],
             None,
             id="the chief misses the killed server",
         ),
@@ -92,8 +92,8 @@ WAITS = rank(0, step_at=NOW - 10)
         pytest.param(
             TRAINS, [ended(0, 1, error=NO_FILE)], Stopping, [("exception", 0, "stop")], Outcome.FAILED, id="a missing file on a worker"
         ),
-        pytest.param(TRAINS, [ended(0, -9)], Stopping, [("signal", 0, ALL)], None, id="the chief is killed"),
-        pytest.param(TRAINS, [killed(1, launcher_lost=True)], Stopping, [("launcher_lost", None, ALL)], None, id="a launcher is lost"),
+        pytest.param(TRAINS, [ended(0, -9)], Stopping, [("signal", 0, RESTART)], None, id="the chief is killed"),
+        pytest.param(TRAINS, [killed(1, launcher_lost=True)], Stopping, [("launcher_lost", None, RESTART)], None, id="a launcher is lost"),
         pytest.param(
             TRAINS,
             [serving(1, ended_at=NOW, exit_code=0)],
@@ -105,25 +105,35 @@ WAITS = rank(0, step_at=NOW - 10)
         pytest.param(training(steps=40), [ended(0)], Stopping, [], Outcome.SUCCEEDED, id="the chief finishes"),
         pytest.param(TRAINS, [ended(0), killed(1)], Stopping, [], Outcome.SUCCEEDED, id="a worker dies after the end"),
         pytest.param(replace(TRAINS, end_request=END), [killed(1)], Terminating, [], None, id="a worker dies during a cancel"),
-        pytest.param(EXAMINED, [WAITS], Training, [], None, id="the chief waits"),
+        pytest.param(EXAMINED, [WAITING_CHIEF], Training, [], None, id="the chief waits"),
         pytest.param(EXAMINED, [serving(1, os_state="T")], Training, [], None, id="a worker is stopped"),
         pytest.param(
-            EXAMINED, [WAITS, serving(1, os_state="T")], Stopping, [("hang", 1, ALL)], None, id="the chief waits for a stopped worker"
+            EXAMINED,
+            [WAITING_CHIEF, serving(1, os_state="T")],
+            Stopping,
+            [("hang", 1, RESTART)],
+            None,
+            id="the chief waits for a stopped worker",
         ),
         pytest.param(
-            EXAMINED, [WAITS, serving(3, os_state="T")], Stopping, [("hang", 3, ALL)], None, id="the chief waits for a stopped server"
+            EXAMINED,
+            [WAITING_CHIEF, serving(3, os_state="T")],
+            Stopping,
+            [("hang", 3, RESTART)],
+            None,
+            id="the chief waits for a stopped server",
         ),
         pytest.param(
             EXAMINED,
             [rank(0, step_at=NOW - 601, started_at=NOW - 700)],
             Stopping,
-            [("hang", 0, ALL)],
+            [("hang", 0, RESTART)],
             None,
             id="the chief is silent for too long",
         ),
     ],
 )
-def test_what_a_failure_leads_to(
+def test_a_failure_of_any_role_stops_all_ranks_and_blames_its_origin(
     before: Group, ranks: list[RankReport], state: type[State], expected: list[Any], outcome: Outcome | None
 ) -> None:
     decision = decide(before, *ranks)
