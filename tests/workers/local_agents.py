@@ -46,6 +46,7 @@ while True:
 
 
 def led_spec(storage: Path, nodes: int = 1, **changes: Any) -> GroupSpec:
+    """Return the spec of a job that runs train.py on this machine and takes a snapshot at every step."""
     fields: dict[str, Any] = {
         "job_id": f"job-test-{time.monotonic_ns()}",
         "framework": "plain",
@@ -152,6 +153,7 @@ class Led:
 
 @contextlib.asynccontextmanager
 async def led(given: GroupSpec, script: str = SCRIPT, secrets: Secrets = NO_SECRETS) -> AsyncIterator[Led]:
+    """Yield real agents that run ``script``, with this process as their coordinator. ``launch()`` starts the ranks."""
     work = Path(given.storage_url) / "work"
     work.mkdir(parents=True, exist_ok=True)
     (work / "train.py").write_text(script)

@@ -163,6 +163,7 @@ class Group:
 
 @contextlib.asynccontextmanager
 async def coordinated(spec: GroupSpec, patch: pytest.MonkeyPatch, script: str = SCRIPT) -> AsyncIterator[Group]:
+    """Yield a real coordinator that launches ``script`` on real agents and restarts it after failures."""
     work = Path(spec.storage_url) / "work"
     work.mkdir(parents=True, exist_ok=True)
     (work / "train.py").write_text(script)

@@ -78,7 +78,7 @@ class Ranked:
 
 @contextlib.asynccontextmanager
 async def ranked(home: Path, script: str, ranks: int = 1, runtime: PreparedRuntime = NODE_RUNTIME, **changes: Any) -> AsyncIterator[Ranked]:
-    """The ranks of generation 0 have been launched; at the end nothing of them is left."""
+    """Launch ``script`` as real ranks of one node, and yield that node. Clean up all its processes at the end."""
     one = Ranked(home, script, ranks, **changes)
     try:
         one.launcher.start(runtime, one.work)

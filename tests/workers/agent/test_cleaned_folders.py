@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from tests.workers.local_group import Group
 
 WAIT_S = 90.0
-STRANGER = 61234
+OTHER_UID = 61234
 as_root = pytest.mark.skipif(os.geteuid() != 0, reason="needs root to act as another user")
 SCRIPT = """
 import time
@@ -67,14 +67,14 @@ async def train(group: Group, *steps: int) -> None:
         await group.until(lambda safe=[step] * 2: [a.snapshots.redundancy.safe_steps().on_peers for a in agents_of(group)] == safe, WAIT_S)
 
 
-def run(folder: Path, patch: pytest.MonkeyPatch, story: Callable[[Group], Awaitable[None]]) -> None:
+def run_after_three_steps(folder: Path, patch: pytest.MonkeyPatch, scenario: Callable[[Group], Awaitable[None]]) -> None:
     from tests.workers.local_group import coordinated
 
     async def main() -> None:
         async with coordinated(led_spec(folder, 2, every_steps=5, verification="skip"), patch, SCRIPT) as group:
             await train(group, 1, 2, 3)
             await group.until(lambda: all(agent.ranks.finished_step() == 3 for agent in agents_of(group)), WAIT_S)
-            await story(group)
+            await scenario(group)
 
     asyncio.run(main())
 
@@ -99,7 +99,7 @@ def remove_files(agent: Agent) -> None:
 def test_a_job_restarts_after_a_cleaning(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, clean: Any, nodes: list[int], source: Source, step: int
 ) -> None:
-    async def story(group: Group) -> None:
+    async def scenario(group: Group) -> None:
         await train(group, 4, 5, 6, 7)
         await asyncio.to_thread((tmp_path / "work" / "until").write_text, "0")
         await group.until(lambda: group.coordinator.group.checkpoint_step == 5, WAIT_S)
@@ -118,12 +118,12 @@ def test_a_job_restarts_after_a_cleaning(
         restore = group.coordinator.group.restore
         assert (restore.source, restore.step) == (source, step)
 
-    run(tmp_path, monkeypatch, story)
+    run_after_three_steps(tmp_path, monkeypatch, scenario)
 
 
 @pytest.mark.slow
 def test_folders_are_locked_but_a_script_may_remove_its_own(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    async def story(group: Group) -> None:
+    async def scenario(group: Group) -> None:
         agent = agents_of(group)[0]
         for folder in (agent.context.shm, agent.context.tmp):
             with closing_fd(os.open(folder, os.O_RDONLY)) as held, pytest.raises(BlockingIOError):
@@ -131,7 +131,7 @@ def test_folders_are_locked_but_a_script_may_remove_its_own(tmp_path: Path, monk
         shutil.rmtree(agent.context.tmp)
         assert agent.parts.folders.list_cleaned() == []
 
-    run(tmp_path, monkeypatch, story)
+    run_after_three_steps(tmp_path, monkeypatch, scenario)
 
 
 @pytest.mark.exhaustive
@@ -140,20 +140,20 @@ def test_the_incident_names_rays_memory_monitor(tmp_path: Path, monkeypatch: pyt
 
     from tests.workers import local_group
 
-    async def story(group: Group) -> None:
+    async def scenario(group: Group) -> None:
         monkeypatch.setattr(local_group, "ActorDiedError", OutOfMemoryError("low on memory"))
         await group.kill_agent(1)
         (failure,) = await group.until(lambda: messages(group, EventReason.FAILURE), WAIT_S)
         assert "Ray killed it because the node was low on memory" in failure
 
-    run(tmp_path, monkeypatch, story)
+    run_after_three_steps(tmp_path, monkeypatch, scenario)
 
 
 @pytest.mark.exhaustive
 def test_a_status_does_not_grow_with_restarts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("workers.agent.node_context.NOTED_LAUNCHES", 2)
 
-    async def story(group: Group) -> None:
+    async def scenario(group: Group) -> None:
         agent = agents_of(group)[1]
         agent.context.notes.add(1, EventReason.SNAPSHOTS_DEGRADED, "0")
         for generation in range(1, 5):
@@ -164,7 +164,7 @@ def test_a_status_does_not_grow_with_restarts(tmp_path: Path, monkeypatch: pytes
         assert [text for *_, text in agent.status().notes if text.isdigit()] == ["0", "4"]
         assert messages(group, EventReason.SNAPSHOTS_DEGRADED) + messages(group, EventReason.MISCONFIGURED) == list("01234")
 
-    run(tmp_path, monkeypatch, story)
+    run_after_three_steps(tmp_path, monkeypatch, scenario)
 
 
 @as_root
@@ -174,7 +174,7 @@ def test_files_that_a_stranger_has_planted_are_neither_believed_nor_filled(tmp_p
     assert _is_trusted(tmp_path, ip_address("127.0.0.1"), is_local=True)
     for file in (files.trusted(), files.snapshot(0, 0)):
         file.touch()
-        os.chown(file, STRANGER, STRANGER)
+        os.chown(file, OTHER_UID, OTHER_UID)
     assert not _is_trusted(tmp_path, ip_address("127.0.0.1"), is_local=True)
     with pytest.raises(PermissionError):
         slot_file.SlotFile(files.snapshot(0, 0))._map(100)

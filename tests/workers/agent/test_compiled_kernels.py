@@ -14,10 +14,10 @@ from tests.keepstep.snapshot.object_store import s3_url  # noqa: F401
 from tests.workers.local_agents import led, led_spec
 from workers.agent import compiled_kernels
 
-TOP = "torchinductor_x"
-FILLS = f"""
+CACHE_FOLDER = "torchinductor_x"
+WRITES_CACHE_FILES = f"""
 import os, pathlib, time
-cache = pathlib.Path(os.environ["TMPDIR"], "{TOP}")
+cache = pathlib.Path(os.environ["TMPDIR"], "{CACHE_FOLDER}")
 cache.mkdir(exist_ok=True)
 if os.environ["KEEPSTEP_ATTEMPT"] + os.environ["KEEPSTEP_GENERATION"] == "10":
     (cache / "whole.so").write_text("code")
@@ -45,10 +45,10 @@ def _scan_often(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.slow
-async def test_whole_files_reach_a_new_node_and_those_of_a_killed_compiler_go(tmp_path: Path) -> None:
+async def test_complete_cache_files_reach_a_new_node_and_half_written_ones_are_removed(tmp_path: Path) -> None:
     first = led_spec(tmp_path)
-    async with led(first, FILLS) as group:
-        cache = group.agents[0].context.tmp / TOP
+    async with led(first, WRITES_CACHE_FILES) as group:
+        cache = group.agents[0].context.tmp / CACHE_FOLDER
         await group.launch()
         await group.until((tmp_path / "kernels/0.zip").exists, look=False)
         (tmp_path / "work/go").touch()
@@ -56,28 +56,28 @@ async def test_whole_files_reach_a_new_node_and_those_of_a_killed_compiler_go(tm
         await asyncio.sleep(0.5)  # several scans
         await group.launch()
         assert [file.name for file in cache.iterdir()] == ["whole.so"]
-    async with led(replace(first, attempt=2), FILLS) as group:
+    async with led(replace(first, attempt=2), WRITES_CACHE_FILES) as group:
         await group.launch()
-        assert {file.name: file.read_text() for file in (group.agents[0].context.tmp / TOP).iterdir()} == {"whole.so": "code"}
+        assert {file.name: file.read_text() for file in (group.agents[0].context.tmp / CACHE_FOLDER).iterdir()} == {"whole.so": "code"}
 
 
 async def test_a_damaged_archive_is_reported_and_not_used(tmp_path: Path) -> None:
-    pack(tmp_path / "old", str(tmp_path), {"a.py": "a", "b.py": "b"})
+    store_kernel_archive(tmp_path / "old", str(tmp_path), {"a.py": "a", "b.py": "b"})
     archive = tmp_path / "kernels/0.zip"
     with zipfile.ZipFile(archive) as opened:
         checksum = opened.infolist()[-1].CRC.to_bytes(4, "little")
     archive.write_bytes(archive.read_bytes().replace(checksum, bytes(4)))
-    async with led(led_spec(tmp_path, attempt=2), FILLS) as group:
+    async with led(led_spec(tmp_path, attempt=2), WRITES_CACHE_FILES) as group:
         (agent,) = group.agents
         await group.launch()
         assert (agent.status().generation, compiled_kernels.scan_kernel_cache(agent.context.tmp)) == (0, {})
         assert "compiles them again: BadZipFile" in agent.status().notes[0][2]
 
 
-def pack(tmp: Path, storage: str, files: dict[str, str]) -> str:
+def store_kernel_archive(tmp: Path, storage: str, files: dict[str, str]) -> str:
     for name, text in files.items():
-        (tmp / TOP / name).parent.mkdir(parents=True, exist_ok=True)
-        (tmp / TOP / name).write_text(text)
+        (tmp / CACHE_FOLDER / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp / CACHE_FOLDER / name).write_text(text)
     compiled_kernels.store_kernels(tmp, compiled_kernels.scan_kernel_cache(tmp), storage, 0, lambda: None)
     return storage
 
@@ -86,19 +86,25 @@ def pack(tmp: Path, storage: str, files: dict[str, str]) -> str:
 def test_through_an_object_store_triton_finds_its_files_in_the_new_folder(tmp_path: Path, s3_url: str) -> None:  # noqa: F811
     old, new = tmp_path / "old", tmp_path / "new"
     assert compiled_kernels.find_kernel_archive(s3_url, 0) is None
-    pack(old, s3_url, {"triton/k.cubin": "code", "triton/__grp__k.json": json.dumps({"child_paths": {"k": f"{old}/{TOP}/triton/k.cubin"}})})
-    (new / TOP).mkdir(parents=True)  # as after `import torch`
+    store_kernel_archive(
+        old,
+        s3_url,
+        {"triton/k.cubin": "code", "triton/__grp__k.json": json.dumps({"child_paths": {"k": f"{old}/{CACHE_FOLDER}/triton/k.cubin"}})},
+    )
+    (new / CACHE_FOLDER).mkdir(parents=True)  # as after `import torch`
     compiled_kernels.fetch_kernels(new, s3_url, str(compiled_kernels.find_kernel_archive(s3_url, 3)))
-    assert json.loads((new / TOP / "triton/__grp__k.json").read_text()) == {"child_paths": {"k": f"{new}/{TOP}/triton/k.cubin"}}
-    assert (new / TOP / "triton/k.cubin").read_text() == "code"
+    assert json.loads((new / CACHE_FOLDER / "triton/__grp__k.json").read_text()) == {
+        "child_paths": {"k": f"{new}/{CACHE_FOLDER}/triton/k.cubin"}
+    }
+    assert (new / CACHE_FOLDER / "triton/k.cubin").read_text() == "code"
 
 
 def test_code_for_another_cpu_stays_behind(tmp_path: Path) -> None:
-    storage = pack(tmp_path / "old", str(tmp_path), {"k.cpp": "source", "k.so": "code"})
+    storage = store_kernel_archive(tmp_path / "old", str(tmp_path), {"k.cpp": "source", "k.so": "code"})
     with zipfile.ZipFile(tmp_path / "kernels/0.zip", "a") as archive:
         archive.comment = json.dumps(["/old", "another CPU"]).encode()
     compiled_kernels.fetch_kernels(tmp_path, storage, "0.zip")
-    assert list(compiled_kernels.scan_kernel_cache(tmp_path)) == [f"{TOP}/k.cpp"]
+    assert list(compiled_kernels.scan_kernel_cache(tmp_path)) == [f"{CACHE_FOLDER}/k.cpp"]
 
 
 @pytest.mark.exhaustive

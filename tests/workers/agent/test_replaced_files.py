@@ -18,15 +18,15 @@ Plant = Callable[[Path], None]
 
 
 @pytest.fixture(params=["link", "pipe"])
-def plant(request: pytest.FixtureRequest) -> Iterator[Plant]:
+def plant_link_or_pipe(request: pytest.FixtureRequest) -> Iterator[Plant]:
     key = hold_pem(b"PRIVATE KEY")
     yield os.mkfifo if request.param == "pipe" else lambda path: path.symlink_to(key)
     os.close(int(key.name))
 
 
 @pytest.mark.parametrize("read", [read_job_text, read_rank_file, read_header])
-def test_only_a_plain_file_is_read(tmp_path: Path, plant: Plant, read: Callable[[Path], object]) -> None:
-    plant(tmp_path / "planted")
+def test_only_a_plain_file_is_read(tmp_path: Path, plant_link_or_pipe: Plant, read: Callable[[Path], object]) -> None:
+    plant_link_or_pipe(tmp_path / "planted")
     with pytest.raises(OSError, match="planted"):
         read(tmp_path / "planted")
 
@@ -43,15 +43,15 @@ def test_a_site_may_link_its_folders(tmp_path: Path) -> None:
     assert read_job_text(tmp_path / "folder/file") == "text"
 
 
-def test_a_packages_planted_metadata_is_not_read(tmp_path: Path, plant: Plant) -> None:
+def test_a_packages_planted_metadata_is_not_read(tmp_path: Path, plant_link_or_pipe: Plant) -> None:
     (tmp_path / "a-1.dist-info").mkdir()
-    plant(tmp_path / "a-1.dist-info/entry_points.txt")
+    plant_link_or_pipe(tmp_path / "a-1.dist-info/entry_points.txt")
     (package,) = list_distributions([str(tmp_path)])
     assert package.read_text("entry_points.txt") is None
 
 
-def test_planted_settings_of_pip_count_as_missing(tmp_path: Path, plant: Plant) -> None:
+def test_planted_settings_of_pip_count_as_missing(tmp_path: Path, plant_link_or_pipe: Plant) -> None:
     node = {"PIP_CONFIG_FILE": str(tmp_path / "pip.conf")}
     without_file = index_variables(node, {})
-    plant(tmp_path / "pip.conf")
+    plant_link_or_pipe(tmp_path / "pip.conf")
     assert index_variables(node, {}) == without_file

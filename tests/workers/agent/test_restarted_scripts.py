@@ -30,7 +30,7 @@ from pathlib import Path
 rank, generation = int(os.environ["KEEPSTEP_RANK"]), int(os.environ["KEEPSTEP_GENERATION"])
 def kill(): os.kill(os.getpid(), 9)
 """
-IN_PLACE = """
+SAVES_AND_DIES = """
 if sys.argv[1:] == ["--continue"]:
     Path(f"result-{rank}").write_text(Path("state").read_text())
     sys.exit()
@@ -38,7 +38,7 @@ time.sleep(600 * rank)
 Path("state").write_text("step 7")
 kill()
 """
-GROWING = """
+DIES_DURING_SECOND_SAVE = """
 if generation == 0:
     Path("step-1").write_bytes(pickle.dumps("one"))
     with open("step-2", "wb", buffering=0) as file:
@@ -90,29 +90,32 @@ def jobs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Jobs:
 
 
 def test_all_nodes_go_on_from_the_checkpoint(jobs: Jobs) -> None:
-    assert jobs.run(IN_PLACE, CONTINUE, nodes=2) is Outcome.SUCCEEDED
+    assert jobs.run(SAVES_AND_DIES, CONTINUE, nodes=2) is Outcome.SUCCEEDED
     assert jobs.download("work/result-0") == jobs.download("work/result-1") == b"step 7"
 
 
 @pytest.mark.parametrize("storage", ["disk", "s3"])
-def test_a_retry_and_a_new_attempt_get_it_too(jobs: Jobs, storage: str, request: pytest.FixtureRequest) -> None:
+def test_a_retry_and_a_new_attempt_resume_from_the_scripts_checkpoint(jobs: Jobs, storage: str, request: pytest.FixtureRequest) -> None:
     root = request.getfixturevalue("s3_url") if storage == "s3" else jobs.folder
-    assert jobs.run(IN_PLACE, CONTINUE, storage_url=f"{root}/first", max_infrastructure=0) is Outcome.LOST
+    assert jobs.run(SAVES_AND_DIES, CONTINUE, storage_url=f"{root}/first", max_infrastructure=0) is Outcome.LOST
     retry = {"storage_url": f"{root}/retry", "parent_url": f"{root}/first"}
     attempt = {"storage_url": f"{root}/first", "job_id": jobs.spec.job_id, "attempt": 2, "first_generation": 1}
     for changes in (retry, attempt):
-        assert jobs.run(IN_PLACE, CONTINUE, max_infrastructure=0, **changes) is Outcome.SUCCEEDED, jobs.events
+        assert jobs.run(SAVES_AND_DIES, CONTINUE, max_infrastructure=0, **changes) is Outcome.SUCCEEDED, jobs.events
         assert jobs.download("work/result-0") == b"step 7"
 
 
 def test_a_script_that_fails_on_the_newest_gets_the_one_before(jobs: Jobs) -> None:
-    assert jobs.run(GROWING, FROM_NEWEST, command=tuple(split_command('cd . && exec python train.py "$@"'))) is Outcome.SUCCEEDED
+    assert (
+        jobs.run(DIES_DURING_SECOND_SAVE, FROM_NEWEST, command=tuple(split_command('cd . && exec python train.py "$@"')))
+        is Outcome.SUCCEEDED
+    )
     assert jobs.download("work/result") == b"one"
     assert "because the script failed on step-2" in jobs.events
 
 
 def test_wrong_arguments_cost_no_checkpoint(jobs: Jobs) -> None:
-    assert jobs.run(GROWING, ResumePolicy("step-*", ("form={newest}",))) is Outcome.FAILED
+    assert jobs.run(DIES_DURING_SECOND_SAVE, ResumePolicy("step-*", ("form={newest}",))) is Outcome.FAILED
     assert (jobs.group.ending.reason, jobs.group.generation.number) == ("UserError", 2)
     assert sorted(path.name for path in jobs.folder.glob("job/work/step-*")) == ["step-1", "step-2"]
 

@@ -57,7 +57,7 @@ class Script:
 @pytest.mark.parametrize(
     ("name", "data"), [("a.pt", ZIP), ("a.safetensors", save({"w": np.ones(9)})), ("a.json", b'{"step": 12}')], ids=range(3)
 )
-def test_a_known_format_shows_every_cut(name: str, data: bytes) -> None:
+def test_every_truncation_of_a_known_file_format_is_detected(name: str, data: bytes) -> None:
     assert is_complete_file(io.BytesIO(data), name)
     assert {is_complete_file(io.BytesIO(data[:size]), name) for size in range(4, len(data))} == {False}
 
@@ -106,7 +106,7 @@ def test_a_rejected_checkpoint_gives_way_to_the_one_before(saved_thrice: Script)
     assert saved_thrice.start(saved_thrice.start().status.fingerprint).arguments == ("e2",)
 
 
-def test_the_one_before_is_not_blamed_in_turn(saved_thrice: Script) -> None:
+def test_the_fallback_for_a_rejected_checkpoint_is_never_blamed(saved_thrice: Script) -> None:
     assert saved_thrice.start(saved_thrice.start().status.fingerprint).status.fingerprint is None
 
 
@@ -117,6 +117,7 @@ def test_a_rejected_checkpoint_counts_once_it_is_saved_again(saved_thrice: Scrip
 
 
 def test_the_only_checkpoint_is_never_blamed(tmp_path: Path) -> None:
+    """Without a fingerprint, a failure of the script cannot reject the checkpoint."""
     script = Script(tmp_path, "*")
     script.save({"e1": b"one"})
     (script.work / "latest").symlink_to("e1")

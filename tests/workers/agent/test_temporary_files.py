@@ -11,13 +11,13 @@ import pytest
 
 from tests.workers.local_agents import Led, led, led_spec
 
-SHARES = """
+PRINTS_MANAGER_SOCKET = """
 import multiprocessing, time
 shared = multiprocessing.Manager().dict()  # served at a socket in a temporary folder
 print(shared._token.address, flush=True)
 time.sleep(600)
 """
-MAKES = "import tempfile\nprint(tempfile.mkdtemp(), flush=True)\n"
+PRINTS_TEMP_FOLDER = "import tempfile\nprint(tempfile.mkdtemp(), flush=True)\n"
 
 
 async def printed(group: Led, home: Path) -> Path:
@@ -29,7 +29,7 @@ async def printed(group: Led, home: Path) -> Path:
 
 @pytest.mark.slow
 async def test_what_killed_ranks_and_their_helpers_leave_goes_with_the_group(tmp_path: Path) -> None:
-    async with led(led_spec(tmp_path), SHARES) as group:
+    async with led(led_spec(tmp_path), PRINTS_MANAGER_SOCKET) as group:
         (agent,) = group.agents
         await group.launch()
         socket = await printed(group, tmp_path)
@@ -41,7 +41,7 @@ async def test_what_killed_ranks_and_their_helpers_leave_goes_with_the_group(tmp
 
 
 async def test_a_deleted_folder_is_recreated_for_the_next_ranks(tmp_path: Path) -> None:
-    async with led(led_spec(tmp_path), MAKES) as group:
+    async with led(led_spec(tmp_path), PRINTS_TEMP_FOLDER) as group:
         (agent,) = group.agents
         await group.until(lambda: agent.parts.launcher.ready, look=False)
         agent.context.tmp.rmdir()

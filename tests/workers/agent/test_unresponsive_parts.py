@@ -35,7 +35,7 @@ async def test_a_launcher_that_does_not_answer_is_ended_with_its_ranks(tmp_path:
 
 
 @pytest.mark.slow
-async def test_a_launcher_that_still_imports_is_not_asked_to_stop_what_it_does_not_have(tmp_path: Path) -> None:
+async def test_a_stop_does_not_wait_for_a_new_launcher_that_still_imports(tmp_path: Path) -> None:
     """It would answer after the import only, which takes longer than the patience with one that does not answer."""
     async with ranked(tmp_path, SLEEPS, ranks=2) as one:
         first = one.launcher.pid
@@ -87,7 +87,7 @@ def test_a_new_agent_frees_what_a_killed_one_had_staged(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 async def test_many_ranks_with_large_secrets_are_launched_by_a_launcher_that_pauses(tmp_path: Path) -> None:
-    """More orders than the way to it holds."""
+    """The launch orders exceed the buffer of the connection to the launcher."""
     async with ranked(tmp_path, "import time; time.sleep(600)\n", ranks=64, secrets=Secrets({"LARGE": "x" * 60_000})) as one:
         await one.ranks.stop(0)
         launcher = one.launcher.pid

@@ -34,7 +34,7 @@ from workers.storage.records import FolderOwner, claim_ownership, read_owner
 pytestmark = pytest.mark.slow
 
 
-def parts(storage: Path) -> list[str]:
+def list_partial_files(storage: Path) -> list[str]:
     return [str(p) for p in storage.rglob("*.part")]
 
 
@@ -53,12 +53,12 @@ async def test_retention_skips_a_checkpoint_that_it_cannot_remove_and_tries_agai
     free = threading.Event()
     remove = os.rmdir
 
-    def held(path: Path, *rest: object, **options: object) -> None:
+    def rmdir_unless_busy(path: Path, *rest: object, **options: object) -> None:
         """An open file on a network drive, for instance, keeps its folder."""
         if free.is_set() or Path(path).name != folder_name(10, 1, 0):
             remove(path, *rest, **options)  # type: ignore[arg-type]
 
-    monkeypatch.setattr(os, "rmdir", held)
+    monkeypatch.setattr(os, "rmdir", rmdir_unless_busy)
     async with led(led_spec(tmp_path, every_steps=10, keep_last=2)) as group:
         await group.launch()
         await group.until(lambda: len(group.group.inventory.pruned) >= 2)
@@ -85,7 +85,7 @@ async def test_a_checkpoint_that_is_being_restored_outlives_retention(tmp_path: 
 
 
 @pytest.fixture
-def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
+def short_storage_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(checkpoint_tasks, "STALL_S", 1.0)
     monkeypatch.setattr(checkpoint_tasks, "PROGRESS_CHECK_S", 0.05)
     monkeypatch.setattr(checkpoint_schedule, "RETRY_S", 0.02)
@@ -100,7 +100,7 @@ def _into_a_pipe_where_there_is_one(part: str, folder: int, create: Callable[[st
         return create(part, folder)
 
 
-def hang(storage: Path, step: int) -> int:
+def make_write_hang(storage: Path, step: int) -> int:
     """Redirect rank 0's file into a pipe without a reader. Return the descriptor of the read end."""
     folder = storage / FOLDER / folder_name(step, 1, 0)
     folder.mkdir(parents=True)
@@ -109,7 +109,7 @@ def hang(storage: Path, step: int) -> int:
     return os.open(pipe, os.O_RDONLY | os.O_NONBLOCK)
 
 
-async def let_go(group: Led, *pipes: int) -> None:
+async def release_hanging_writes(group: Led, *pipes: int) -> None:
     def read() -> bool:
         for pipe in pipes:
             with contextlib.suppress(BlockingIOError):
@@ -121,9 +121,9 @@ async def let_go(group: Led, *pipes: int) -> None:
         os.close(pipe)
 
 
-@pytest.mark.usefixtures("impatient")
+@pytest.mark.usefixtures("short_storage_timeouts")
 async def test_a_write_that_hangs_does_not_hold_up_the_next_checkpoint(tmp_path: Path) -> None:
-    pipe = hang(tmp_path, 20)
+    pipe = make_write_hang(tmp_path, 20)
     async with led(led_spec(tmp_path, every_steps=20)) as group:
         await group.launch()
         await group.until(lambda: group.heard("CheckpointFailed", "accepted no data"))
@@ -132,13 +132,13 @@ async def test_a_write_that_hangs_does_not_hold_up_the_next_checkpoint(tmp_path:
         assert len(group.agents[0].snapshots.shares.hanging_writes) == 1
         await group.until(lambda: len(group.group.inventory.checkpoints) >= 2)
         assert 20 not in [c.step for c in group.group.inventory.checkpoints]
-        await let_go(group, pipe)
+        await release_hanging_writes(group, pipe)
         assert [c.step for c in list_checkpoints(str(tmp_path)) if c.step == 20 and c.problem is None] == []
 
 
-@pytest.mark.usefixtures("impatient")
+@pytest.mark.usefixtures("short_storage_timeouts")
 async def test_no_more_than_two_writes_are_left_hanging(tmp_path: Path) -> None:
-    pipes = [hang(tmp_path, step) for step in range(200, 5000, 200)]  # a step is left out if the write before it still runs
+    pipes = [make_write_hang(tmp_path, step) for step in range(200, 5000, 200)]  # a step is left out if the write before it still runs
     async with led(led_spec(tmp_path, every_steps=200)) as group:
         await group.launch()
         await group.until(lambda: group.heard("CheckpointFailed", "earlier writes"))
@@ -146,36 +146,36 @@ async def test_no_more_than_two_writes_are_left_hanging(tmp_path: Path) -> None:
         assert group.heard("CheckpointFailed", "earlier writes")[0].endswith(
             f"0: 2 earlier writes still wait for {tmp_path}; KeepStep retries when it responds"
         )
-        await let_go(group, *pipes)
+        await release_hanging_writes(group, *pipes)
 
 
-def ends_at(step: int) -> str:
+def script_ending_at(step: int) -> str:
     return SCRIPT.replace("while True:", f"for _ in range({step}):")
 
 
-async def ended(group: Led) -> None:
+async def wait_until_ranks_end(group: Led) -> None:
     """Its ranks have ended by themselves, and nothing was saved yet."""
     await group.until(lambda: group.steps() and not group.agents[0].ranks.living, look=False)
     await group.stop()
 
 
-@pytest.mark.usefixtures("impatient")
+@pytest.mark.usefixtures("short_storage_timeouts")
 async def test_the_final_save_of_a_cancelled_job_times_out_with_a_reason(tmp_path: Path) -> None:
-    async with led(led_spec(tmp_path), ends_at(30)) as group:
+    async with led(led_spec(tmp_path), script_ending_at(30)) as group:
         await group.launch()
-        await ended(group)
-        pipe = hang(tmp_path, 30)
+        await wait_until_ranks_end(group)
+        pipe = make_write_hang(tmp_path, 30)
         group.group = replace(group.group, end_request=EndRequest(time.time(), 0.0, save=True))
         problem = await group.save_last()
         assert problem is not None
         assert "accepted no data" in problem
-        await let_go(group, pipe)
+        await release_hanging_writes(group, pipe)
 
 
 async def test_a_bit_that_flips_in_the_last_snapshot_costs_one_step(tmp_path: Path) -> None:
-    async with led(led_spec(tmp_path), ends_at(30)) as group:
+    async with led(led_spec(tmp_path), script_ending_at(30)) as group:
         await group.launch()
-        await ended(group)
+        await wait_until_ranks_end(group)
         flip_in_slot(group.agents[0].context.shm, 0, 30, SectionKind.OWN, 200_000)
         assert await group.save_last() == "a snapshot of step 30 was damaged, so the newest checkpoint has step 29"
         assert group.heard("CheckpointFailed", "the snapshot of rank 0 at step 30 does not match its checksum")
@@ -193,7 +193,7 @@ async def test_a_replaced_attempt_commits_nothing(tmp_path: Path) -> None:
         assert len([c for c in list_checkpoints(str(tmp_path)) if c.problem is None]) <= before
 
 
-async def test_the_drill_damages_for_real_and_is_found(tmp_path: Path) -> None:
+async def test_the_corruption_drill_damages_a_checkpoint_and_verification_finds_it(tmp_path: Path) -> None:
     async with led(led_spec(tmp_path, every_steps=20)) as group:
         await group.launch()
         with pytest.raises(ValueError, match="no intact checkpoint to damage"):
@@ -211,7 +211,7 @@ async def test_the_drill_damages_for_real_and_is_found(tmp_path: Path) -> None:
 
 
 @pytest.fixture
-def small(tmp_path: Path) -> Iterator[Path]:
+def small_disk(tmp_path: Path) -> Iterator[Path]:
     """A file system of 2 MB."""
     place = tmp_path / "small"
     place.mkdir()
@@ -244,25 +244,25 @@ def make_read_only(place: Path) -> str:
 
 
 @pytest.mark.parametrize("spoil", [fill_up, use_up_inodes, make_read_only])
-def test_a_disk_that_takes_no_more_costs_the_checkpoint_and_nothing_else(small: Path, spoil: Callable[[Path], str]) -> None:
+def test_a_disk_that_takes_no_more_costs_the_checkpoint_and_nothing_else(small_disk: Path, spoil: Callable[[Path], str]) -> None:
     async def run() -> None:
-        async with led(led_spec(small, every_steps=10, keep_last=2)) as group:
+        async with led(led_spec(small_disk, every_steps=10, keep_last=2)) as group:
             await group.launch()
             await group.until(lambda: len(group.group.inventory.checkpoints) >= 2)
-            expected = spoil(small)
+            expected = spoil(small_disk)
             await group.until(lambda: group.heard("CheckpointFailed"))
             assert expected in group.heard("CheckpointFailed")[-1]
             before = group.steps()
             await group.until(lambda: group.steps() > before + 5)
-            valid = [c for c in list_checkpoints(str(small)) if c.problem is None]
+            valid = [c for c in list_checkpoints(str(small_disk)) if c.problem is None]
             assert valid
             assert verify_checkpoint(valid[0].url) is None
-            assert not parts(small)
+            assert not list_partial_files(small_disk)
 
     try:
         asyncio.run(run())
     finally:
-        subprocess.run(["umount", "-l", str(small / FOLDER)], check=False, capture_output=True)
+        subprocess.run(["umount", "-l", str(small_disk / FOLDER)], check=False, capture_output=True)
 
 
 def test_generation_numbers_continue_from_storage(tmp_path: Path) -> None:
@@ -276,12 +276,12 @@ def test_generation_numbers_continue_from_storage(tmp_path: Path) -> None:
     assert read_owner(str(tmp_path)) == FolderOwner(given.job_id, 1, 8)
 
 
-@pytest.mark.usefixtures("impatient")
+@pytest.mark.usefixtures("short_storage_timeouts")
 async def test_a_share_that_another_coordinator_asked_for_is_waited_for_and_written_once(tmp_path: Path) -> None:
-    async with led(led_spec(tmp_path), ends_at(30)) as group:
+    async with led(led_spec(tmp_path), script_ending_at(30)) as group:
         await group.launch()
-        await ended(group)
-        shares, pipe = group.agents[0].snapshots.shares, hang(tmp_path, 30)
+        await wait_until_ranks_end(group)
+        shares, pipe = group.agents[0].snapshots.shares, make_write_hang(tmp_path, 30)
         first, second = (asyncio.create_task(shares.write(WriteShare(30, 0))) for _ in range(2))
         await group.until(lambda: shares.progress is not None, look=False)
         assert not any((await asyncio.wait({first, second}, timeout=0.1))[0])
@@ -290,4 +290,4 @@ async def test_a_share_that_another_coordinator_asked_for_is_waited_for_and_writ
             with pytest.raises(StateError, match="the write was abandoned"):
                 await write
         assert len(shares.hanging_writes) == 1
-        await let_go(group, pipe)
+        await release_hanging_writes(group, pipe)

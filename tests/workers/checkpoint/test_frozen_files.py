@@ -46,7 +46,7 @@ from workers.contract.messages import CheckpointRecord
 from workers.storage.folders import open_folder
 from workers.storage.records import FolderOwner, claim_ownership
 
-CHANGES = 80_000  # bytes for each rank
+ADAPTER_BYTES = 80_000  # bytes for each rank
 
 
 def read_back(url: str) -> CheckpointProblem | None:
@@ -74,7 +74,7 @@ class Job:
 
     def model(self, rank: int) -> dict[str, Any]:
         base = {f"base{i}": each for i, each in enumerate(self.weights if self.part is SectionKind.SHARED else [self.weights[rank]])}
-        return base | {"tied": base["base0"], "adapter": np.full(CHANGES // 8, float(self.step))}
+        return base | {"tied": base["base0"], "adapter": np.full(ADAPTER_BYTES // 8, float(self.step))}
 
     def train(self) -> None:
         self.step += 1
@@ -115,7 +115,7 @@ class Job:
         self.frozen.write(name, [bytes(data)])
 
 
-def traffic(do: Callable[[], object]) -> tuple[int, int]:
+def measure_io(do: Callable[[], object]) -> tuple[int, int]:
     """Return the bytes that a call reads and writes, without its reads of snapshots."""
     before = psutil.Process().io_counters()
     with mock.patch.object(pinned_snapshots, "os", wraps=os) as calls:
@@ -132,9 +132,9 @@ def test_later_checkpoints_write_only_what_changes(shm: Path, tmp_path: Path, pa
     first, stored = job.save(), job.stored()
     assert len(stored) == 2
     assert first.bytes > first.frozen_bytes > 2 * MIN_FROZEN_BYTES
-    read, written = traffic(job.save)
+    read, written = measure_io(job.save)
     assert read < first.bytes / 4
-    assert CHANGES < written < 1.5 * CHANGES * (2 if part is SectionKind.OWN else 1)
+    assert ADAPTER_BYTES < written < 1.5 * ADAPTER_BYTES * (2 if part is SectionKind.OWN else 1)
     job.restart(2)
     job.check(job.save().url)
     assert job.stored() == stored

@@ -241,7 +241,7 @@ def test_an_earlier_commit_is_found_with_its_recorded_details(shm: Path, tmp_pat
     assert catalog.find_committed_checkpoint(url, "job", 7, 1, 0) is None
 
 
-def test_committed_is_never_written_again(shm: Path, tmp_path: Path) -> None:
+def test_a_committed_checkpoint_is_never_overwritten(shm: Path, tmp_path: Path) -> None:
     save(shm, str(tmp_path), 100)
     with pytest.raises(StateError, match="committed already"):
         save(shm, str(tmp_path), 100)

@@ -20,44 +20,44 @@ from workers.policy.model.group import Group
 from workers.policy.model.states import Ended, Ending, Launching, Restoring, Training
 from workers.storage.records import Fenced
 
-FOUND = (CatalogEntry("/c/30", 30),)
-ASKED = group(Restoring(NOW))
+LISTED_ENTRIES = (CatalogEntry("/c/30", 30),)
+RESTORING = group(Restoring(NOW))
 
 
 @pytest.mark.parametrize(
     ("meanwhile", "kept"),
     [
-        pytest.param(ASKED, True, id="in time"),
+        pytest.param(RESTORING, True, id="still the same recovery"),
         pytest.param(group(Training(NOW + 9), generation=GENERATION + 1), False, id="a generation trains, from memory"),
-        pytest.param(group(Restoring(NOW + 99), generation=GENERATION + 1), False, id="a later recovery asks itself"),
-        pytest.param(group(Restoring(NOW + 9)), False, id="asked again, agents had gone"),
+        pytest.param(group(Restoring(NOW + 99), generation=GENERATION + 1), False, id="a later recovery has begun"),
+        pytest.param(group(Restoring(NOW + 9)), False, id="the same recovery has asked again"),
     ],
 )
 @pytest.mark.parametrize("refused", [False, True])
 def test_a_stale_listing_is_dropped(monkeypatch: pytest.MonkeyPatch, meanwhile: Group, kept: bool, refused: bool) -> None:
-    now = [ASKED]
+    now = [RESTORING]
 
     def read(*asked: object) -> tuple[tuple[CatalogEntry, ...], int]:
         now[0] = meanwhile
         if refused:
             raise Fenced("generation 4 leads")
-        return FOUND, 7
+        return LISTED_ENTRIES, 7
 
     monkeypatch.setattr(listings, "read_catalog", read)
     listing = CatalogReader(spec(), lambda: now[0])
     asyncio.run(listing.claim_and_read(NOW))
-    assert listing.reading.entries == (FOUND if kept and not refused else None)
+    assert listing.reading.entries == (LISTED_ENTRIES if kept and not refused else None)
     assert listing.reading.past_generation == (7 if kept and not refused else -1)
     assert (listing.reading.refusal is not None) is (kept and refused)
 
 
 def test_the_listing_is_forgotten_once_ranks_run(tmp_path: Path) -> None:
-    now = [ASKED]
+    now = [RESTORING]
     listing = CatalogReader(spec(storage_url=str(tmp_path)), lambda: now[0])
     asyncio.run(listing.claim_and_read(NOW))
     assert listing.reading.entries == ()
     for state, found in ((Restoring(NOW, STORAGE_30), ()), (Restoring(NOW), ()), (Launching(NOW), None)):
-        now[0] = ASKED.enter(state)
+        now[0] = RESTORING.enter(state)
         listing.follow_decision()
         assert listing.reading.entries == found
 
@@ -66,7 +66,7 @@ def test_unresponsive_storage_is_reported_and_asked_again(monkeypatch: pytest.Mo
     released = threading.Event()
     monkeypatch.setattr(listings, "read_catalog", lambda *asked: released.wait(20))
     monkeypatch.setattr(listings, "READ_S", 0.05)
-    listing = CatalogReader(spec(), lambda: ASKED)
+    listing = CatalogReader(spec(), lambda: RESTORING)
     asyncio.run(listing.claim_and_read(NOW))
     released.set()
     assert listing.reading.problem == "/storage/job-x did not respond within 0 s"
@@ -121,20 +121,20 @@ def test_the_next_attempt_learns_of_a_final_outcome(tmp_path: Path, outcome: Out
     first, second = (spec(storage_url=str(tmp_path), attempt=number) for number in (1, 2))
     over = group(Ended(NOW, Ending(outcome, Reason.INCOMPLETE, "so it was", ended_at=NOW)), given=first)
     asyncio.run(CatalogReader(first, lambda: over).store_outcome())
-    listing = CatalogReader(second, lambda: ASKED)
-    asyncio.run(listing.claim_and_read(ASKED.state.since))
+    listing = CatalogReader(second, lambda: RESTORING)
+    asyncio.run(listing.claim_and_read(RESTORING.state.since))
     left = RunEnded(first.job_id, 1, GENERATION, outcome, Reason.INCOMPLETE, "so it was", NOW)
     assert listing.reading.run_ended == (left if outcome in (Outcome.SUCCEEDED, Outcome.FAILED) else None)
-    other = CatalogReader(spec(storage_url=str(tmp_path), job_id="job-y"), lambda: ASKED)
-    asyncio.run(other.claim_and_read(ASKED.state.since))
+    other = CatalogReader(spec(storage_url=str(tmp_path), job_id="job-y"), lambda: RESTORING)
+    asyncio.run(other.claim_and_read(RESTORING.state.since))
     assert (other.reading.run_ended, other.reading.refusal is not None) == (None, True)
 
 
 def test_an_attempt_that_was_replaced_does_not_say_how_the_run_ended(tmp_path: Path) -> None:
     first, second = (spec(storage_url=str(tmp_path), attempt=number) for number in (1, 2))
-    listing = CatalogReader(second, lambda: ASKED)
-    asyncio.run(listing.claim_and_read(ASKED.state.since))
+    listing = CatalogReader(second, lambda: RESTORING)
+    asyncio.run(listing.claim_and_read(RESTORING.state.since))
     over = group(Ended(NOW, Ending(Outcome.FAILED, Reason.INCOMPLETE, "", ended_at=NOW)), given=first)
     asyncio.run(CatalogReader(first, lambda: over).store_outcome())
-    asyncio.run(listing.claim_and_read(ASKED.state.since))
+    asyncio.run(listing.claim_and_read(RESTORING.state.since))
     assert (listing.reading.run_ended, listing.reading.entries) == (None, ())

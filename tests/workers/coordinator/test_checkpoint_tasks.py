@@ -41,7 +41,7 @@ SHARE = NodeShare(0, 1, [0], [], "")
 SAVE = SaveCheckpoint(GENERATION, 40)
 
 
-class Site:
+class TasksWithStubAgent:
     """One agent, which does nothing but answer ``answers[type(order)]``, or None."""
 
     def __init__(self, storage: Path) -> None:
@@ -72,30 +72,30 @@ def test_a_generation_that_has_failed_commits_nothing(tmp_path: Path, monkeypatc
     monkeypatch.setattr(checkpoint_tasks, "PROGRESS_CHECK_S", 0.01)
 
     async def run() -> None:
-        site = Site(tmp_path)
+        harness = TasksWithStubAgent(tmp_path)
 
         async def slowly() -> Any:
-            site.tasks.committer.committing_generation = leading
+            harness.tasks.committer.committing_generation = leading
             await asyncio.sleep(20)
 
-        site.answers[WriteShare] = slowly
-        assert await site.run(SAVE) == (TaskFailed(SAVE, "generation 3 ended before the commit", unwanted=True),)
-        assert AbandonShare(40) in site.orders
-        assert site.steps() == []
+        harness.answers[WriteShare] = slowly
+        assert await harness.run(SAVE) == (TaskFailed(SAVE, "generation 3 ended before the commit", unwanted=True),)
+        assert AbandonShare(40) in harness.orders
+        assert harness.steps() == []
 
     asyncio.run(run())
 
 
 def test_an_agent_that_freezes_is_not_mistaken_for_storage_that_hangs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(checkpoint_tasks, "ABANDON_S", 0.01)
-    site = Site(tmp_path)
+    harness = TasksWithStubAgent(tmp_path)
 
     def freezes() -> Any:
         monkeypatch.setattr(checkpoint_tasks, "STALL_S", 0.4)
         return asyncio.sleep(20)
 
-    site.answers = dict.fromkeys((WriteShare, AbandonShare), freezes)
-    assert asyncio.run(site.run(SAVE)) == (
+    harness.answers = dict.fromkeys((WriteShare, AbandonShare), freezes)
+    assert asyncio.run(harness.run(SAVE)) == (
         TaskFailed(SAVE, "KeepStep's process on a node stopped responding during the write", agent_died=True),
     )
 
@@ -112,17 +112,17 @@ def test_a_flush_may_take_minutes_but_not_forever(tmp_path: Path, monkeypatch: p
             await asyncio.sleep(0)
         return [SHARE]
 
-    site = Site(tmp_path)
-    site.answers[WriteShare] = flush
-    (result,) = asyncio.run(site.run(SAVE))
+    harness = TasksWithStubAgent(tmp_path)
+    harness.answers[WriteShare] = flush
+    (result,) = asyncio.run(harness.run(SAVE))
     assert isinstance(result, expected)
 
 
 def test_what_a_coordinator_committed_before_it_ended_is_found(tmp_path: Path) -> None:
     async def run() -> None:
-        (first,) = await Site(tmp_path).run(SAVE)
+        (first,) = await TasksWithStubAgent(tmp_path).run(SAVE)
         assert isinstance(first, CheckpointSaved)
-        second = Site(tmp_path)
+        second = TasksWithStubAgent(tmp_path)
         assert await second.run(SAVE) == (first,)
         assert second.orders == []
 
@@ -133,14 +133,16 @@ def test_a_mark_that_cannot_be_written_does_not_make_a_checkpoint_fail(tmp_path:
     size = LocalFolder.size
     monkeypatch.setattr(LocalFolder, "size", lambda folder, name: None if name == "committed" else size(folder, name))
     (tmp_path / "checkpoints" / "committed").mkdir(parents=True)
-    site = Site(tmp_path)
-    (result,) = asyncio.run(site.run(SAVE))
+    harness = TasksWithStubAgent(tmp_path)
+    (result,) = asyncio.run(harness.run(SAVE))
     assert isinstance(result, CheckpointSaved)
-    assert site.steps() == [40]
+    assert harness.steps() == [40]
 
 
 @pytest.mark.parametrize("before_the_manifest", [True, False])
-def test_a_commit_that_comes_back_late(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, before_the_manifest: bool) -> None:
+def test_a_commit_that_returns_after_its_timeout_counts_only_if_it_wrote_the_manifest(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, before_the_manifest: bool
+) -> None:
     """Its files stay until the write returns. Then either nothing is left, or the checkpoint exists and is reported."""
     monkeypatch.setattr(checkpoint_tasks, "STALL_S", 0.2)
     monkeypatch.setattr(checkpoint_tasks, "DISCARD_S", 0.1)
@@ -156,18 +158,18 @@ def test_a_commit_that_comes_back_late(tmp_path: Path, monkeypatch: pytest.Monke
     monkeypatch.setattr(checkpoint_tasks, "commit_checkpoint", slow)
 
     async def run() -> None:
-        site = Site(tmp_path)
-        (failed,) = await site.run(SAVE)
+        harness = TasksWithStubAgent(tmp_path)
+        (failed,) = await harness.run(SAVE)
         assert isinstance(failed, TaskFailed)
         assert "accepted no data" in failed.problem
-        assert site.tasks.storage_hangs
+        assert harness.tasks.storage_hangs
         released.set()
-        await site.tasks.committer.storage_calls.wait_for_hanging_calls()
+        await harness.tasks.committer.storage_calls.wait_for_hanging_calls()
         await asyncio.sleep(0.2)
-        late = site.tasks.results()
+        late = harness.tasks.results()
         assert [type(result) for result in late] == ([] if before_the_manifest else [CheckpointSaved])
         assert all(isinstance(result, CheckpointSaved) and result.late for result in late)
-        assert site.steps() == ([] if before_the_manifest else [40])
+        assert harness.steps() == ([] if before_the_manifest else [40])
 
     asyncio.run(run())
 
@@ -178,20 +180,20 @@ def fails() -> None:
 
 @pytest.mark.parametrize("task", [SAVE, VerifyCheckpoint("memory://nowhere")])
 def test_whatever_happens_a_task_ends_with_a_result(tmp_path: Path, task: CheckpointTask) -> None:
-    site = Site(tmp_path)
-    site.answers = {WriteShare: fails}
-    (result,) = asyncio.run(site.run(task))
+    harness = TasksWithStubAgent(tmp_path)
+    harness.answers = {WriteShare: fails}
+    (result,) = asyncio.run(harness.run(task))
     assert result.task == task  # type: ignore[union-attr]
-    assert not site.tasks.running
+    assert not harness.tasks.running
 
 
 def test_pruning_removes_frozen_files_that_nothing_needs(tmp_path: Path) -> None:
     async def run() -> None:
-        site = Site(tmp_path)
-        await site.run(SAVE)
+        harness = TasksWithStubAgent(tmp_path)
+        await harness.run(SAVE)
         (frozen := tmp_path / "checkpoints" / "frozen").mkdir()
         (frozen / f"frozen-{'0' * 32}.safetensors").touch()
-        assert await site.run(PruneCheckpoints(())) == (CheckpointsPruned((), ()),)
-        assert (site.steps(), list(frozen.iterdir())) == ([40], [])
+        assert await harness.run(PruneCheckpoints(())) == (CheckpointsPruned((), ()),)
+        assert (harness.steps(), list(frozen.iterdir())) == ([40], [])
 
     asyncio.run(run())

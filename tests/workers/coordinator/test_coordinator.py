@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
 pytestmark = pytest.mark.slow
 
-RAY_SENDS = 100 * 1024  # bytes of an argument, its own addition included
+RAY_INLINE_BYTES = 100 * 1024  # bytes of an argument, its own addition included
 
 
 def coordinated(spec: GroupSpec, patch: pytest.MonkeyPatch) -> AbstractAsyncContextManager[Group]:
@@ -39,15 +39,15 @@ def coordinated(spec: GroupSpec, patch: pytest.MonkeyPatch) -> AbstractAsyncCont
     return coordinated.coordinated(spec, patch)
 
 
-async def trains(group: Group) -> None:
+async def wait_until_training(group: Group) -> None:
     await group.until(lambda: group.coordinator.group.generation.has_progressed and group.coordinator.group.ranks)
 
 
-def test_ray_sends_all_that_a_coordinator_is_made_with(tmp_path: Path) -> None:
+def test_a_coordinators_arguments_are_split_so_that_ray_sends_them_inline(tmp_path: Path) -> None:
     """What it would put into its object store may be gone when it makes the coordinator again."""
     spec, values = led_spec(tmp_path, command=("x" * 2**17,), env={"LARGE": "x" * 2**17}), {"TOKEN": "\1" * 2**14}
     pieces = split_arguments(spec, Secrets(values), 7)
-    assert max(len(piece) for piece in pieces) < RAY_SENDS
+    assert max(len(piece) for piece in pieces) < RAY_INLINE_BYTES
     same, secrets, fence = join_arguments(pieces)
     assert (same, secrets.values, fence) == (spec, values, 7)
 
@@ -57,7 +57,7 @@ def test_a_group_asked_to_end_during_agent_discovery_saves_its_state(tmp_path: P
 
     async def run() -> None:
         async with coordinated(led_spec(tmp_path), monkeypatch) as group:
-            await trains(group)
+            await wait_until_training(group)
             group.kill()
             (agent,) = group.actors.values()
             agent.answers.clear()
@@ -81,7 +81,7 @@ def test_a_successor_continues_a_launch_that_has_only_prepared_the_files(tmp_pat
 
     async def run() -> None:
         async with coordinated(led_spec(tmp_path, 1), monkeypatch) as group:
-            await trains(group)
+            await wait_until_training(group)
             agent = group.actors[0].agent
             kept: list[SavedGroup] = []
 
@@ -97,7 +97,7 @@ def test_a_successor_continues_a_launch_that_has_only_prepared_the_files(tmp_pat
             assert (type(saved.group.state), saved.group.generation.number) == (Launching, 1)
             group.lead()
             await group.until(lambda: group.coordinator.group.generation.number == 1)
-            await trains(group)
+            await wait_until_training(group)
 
     asyncio.run(run())
 
@@ -106,7 +106,7 @@ def test_no_order_leaves_before_its_state_is_saved(tmp_path: Path, monkeypatch: 
     async def run() -> None:
         given = led_spec(tmp_path, 1)
         async with coordinated(replace(given, restart=replace(given.restart, resume=ResumePolicy("last"))), monkeypatch) as group:
-            await trains(group)
+            await wait_until_training(group)
             group.store.answers.clear()
             kill_the_rank(group)
             await asyncio.sleep(1.0)
@@ -122,11 +122,11 @@ def test_report_and_event_numbers_keep_rising_after_a_takeover(tmp_path: Path, m
 
     async def run() -> None:
         async with coordinated(led_spec(tmp_path), monkeypatch) as group:
-            await trains(group)
+            await wait_until_training(group)
             before, next_seq = await group.coordinator.report(), group.coordinator.group.event_log.next_seq
             group.kill()
             group.lead()
-            await trains(group)
+            await wait_until_training(group)
             after = await group.coordinator.report()
             assert after.version > before.version
             assert after.events[-1].seq > next_seq
@@ -137,11 +137,11 @@ def test_report_and_event_numbers_keep_rising_after_a_takeover(tmp_path: Path, m
 def test_a_late_write_of_a_dead_coordinator_changes_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def run() -> None:
         async with coordinated(led_spec(tmp_path), monkeypatch) as group:
-            await trains(group)
+            await wait_until_training(group)
             late = await group.saved_state()
             group.kill()
             group.lead()
-            await trains(group)
+            await wait_until_training(group)
             await StateStore(group.spec.key).save(late)
             assert (await group.saved_state()).term == late.term + 1
 
@@ -151,7 +151,7 @@ def test_a_late_write_of_a_dead_coordinator_changes_nothing(tmp_path: Path, monk
 def test_a_rule_that_raises_loses_the_attempt_and_says_so(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def run() -> GroupReport:
         async with coordinated(led_spec(tmp_path), monkeypatch) as group:
-            await trains(group)
+            await wait_until_training(group)
             monkeypatch.setattr("workers.coordinator.decision_loop.decide_group", Mock(side_effect=KeyError("rank")))
             await group.until(lambda: isinstance(group.coordinator.group.state, Ended))
             return await group.coordinator.report()
@@ -167,7 +167,7 @@ def test_a_coordinator_that_was_paused_blames_no_agent(tmp_path: Path, monkeypat
 
     async def run() -> None:
         async with coordinated(led_spec(tmp_path), monkeypatch) as group:
-            await trains(group)
+            await wait_until_training(group)
             coordinator, (agent,), elapsed = group.coordinator, group.actors.values(), clock.seconds_since_boot
             agent.answers.clear()
             await group.until(lambda: coordinator.agents.observations[0].missing_since)
@@ -187,7 +187,7 @@ def test_a_coordinator_that_another_one_has_replaced_ends(tmp_path: Path, monkey
 
     async def run() -> None:
         async with coordinated(led_spec(tmp_path), monkeypatch) as group:
-            await trains(group)
+            await wait_until_training(group)
             (actor,) = group.actors.values()
             await actor.agent.follow(group.coordinator.agents.term + 1)
             await group.until(lambda: group.exits)
@@ -199,7 +199,7 @@ def test_a_coordinator_that_another_one_has_replaced_ends(tmp_path: Path, monkey
 def test_a_group_is_clean_only_when_all_its_agents_have_said_so(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def run() -> None:
         async with coordinated(led_spec(tmp_path, nodes=2), monkeypatch) as group:
-            await trains(group)
+            await wait_until_training(group)
             group.kill()
             group.placed.clear()  # its agents cannot be reached
             group.lead()
@@ -207,7 +207,7 @@ def test_a_group_is_clean_only_when_all_its_agents_have_said_so(tmp_path: Path, 
             group.kill()
             group.placed.set()
             group.lead()
-            await trains(group)
+            await wait_until_training(group)
             assert await group.coordinator.close(1)
             await group.until(lambda: all(task.done() for task in group.coordinator._tasks))
             assert all(actor.died for actor in group.actors.values())
@@ -218,7 +218,7 @@ def test_a_group_is_clean_only_when_all_its_agents_have_said_so(tmp_path: Path, 
 def test_a_server_that_does_not_lead_any_more_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def run() -> None:
         async with coordinated(led_spec(tmp_path), monkeypatch) as group:
-            await trains(group)
+            await wait_until_training(group)
             coordinator = group.coordinator
             await coordinator.report(5)
             orders: list[Callable[[int], Any]] = [
@@ -232,7 +232,7 @@ def test_a_server_that_does_not_lead_any_more_is_refused(tmp_path: Path, monkeyp
             await group.until(lambda: coordinator.group.fence == 5)
             group.kill()
             group.lead(fence=1)
-            await trains(group)
+            await wait_until_training(group)
             with pytest.raises(StaleServer):
                 await group.coordinator.assign(Assignment(end=EndOrder(0)), Secrets(), 4)
             assert (await group.coordinator.report(None)).phase is GroupPhase.RUNNING

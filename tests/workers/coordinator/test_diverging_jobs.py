@@ -53,11 +53,15 @@ def train(storage: Path, patch: pytest.MonkeyPatch, factor: str, at: int, script
 @pytest.mark.parametrize(
     ("factor", "at", "changes", "resumed"),
     [
-        pytest.param("nan", 101, {"nodes": 2}, 100, id="NaN"),
-        pytest.param("nan", 250, {"verification": "skip", "snapshot_every_steps": 20}, 200, id="in the last step, without verification"),
+        pytest.param("nan", 101, {"nodes": 2}, 100, id="NaN right after a checkpoint"),
+        pytest.param(
+            "nan", 250, {"verification": "skip", "snapshot_every_steps": 20}, 200, id="NaN in the last step, without verification"
+        ),
     ],
 )
-def test_a_rollback_cures(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, factor: str, at: int, changes: Any, resumed: int) -> None:
+def test_a_rollback_recovers_from_weights_that_turn_nan_once(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, factor: str, at: int, changes: Any, resumed: int
+) -> None:
     report = train(tmp_path, monkeypatch, factor, at, **changes)
     reasons = [event.reason for event in report.events]
     assert (report.outcome, report.failures, reasons.count("Diverged"), "ResumeDiffers" in reasons) == (Outcome.SUCCEEDED, (), 1, False)
@@ -77,7 +81,7 @@ def test_a_metric_that_only_the_last_rank_reports_has_a_curve(tmp_path: Path, mo
         assert (len(curves["loss"]), curves["rank"][-1, 2]) == (250, 0)
 
 
-FINDER = """
+RECOVERS_FROM_NAN = """
 import os, time
 import numpy as np
 import keepstep
@@ -106,7 +110,7 @@ while run.steps < 130:
     ],
 )
 def test_a_script_may_recover_from_nan(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, case: str, changes: Any) -> None:
-    report = train(tmp_path, monkeypatch, case, 0, script=FINDER, **changes)
+    report = train(tmp_path, monkeypatch, case, 0, script=RECOVERS_FROM_NAN, **changes)
     has_stages = case == "stage"
     assert (report.outcome, [incident.cause for incident in report.incidents]) == (Outcome.SUCCEEDED, ["signal"] * has_stages)
     assert [event.reason for event in report.events].count("Diverged") == has_stages
@@ -117,7 +121,7 @@ def test_a_script_may_recover_from_nan(tmp_path: Path, monkeypatch: pytest.Monke
 
 @pytest.mark.exhaustive
 def test_a_new_stage_does_not_hide_nan(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    assert train(tmp_path, monkeypatch, "keeps", 0, script=FINDER).reason == "NonFinite"
+    assert train(tmp_path, monkeypatch, "keeps", 0, script=RECOVERS_FROM_NAN).reason == "NonFinite"
 
 
 @pytest.mark.exhaustive

@@ -63,12 +63,12 @@ def training(nodes: int) -> tuple[CoordinatorCore, GroupObservation]:
 
 
 def test_the_server_gets_many_ranks_seldom_but_at_once_in_a_new_phase() -> None:
-    leader, seen = training(512)
-    reports = [leader.report(seen, NOW + later, stored=True) for later in (0, 1, 2)]
+    leader, observation = training(512)
+    reports = [leader.report(observation, NOW + later, stored=True) for later in (0, 1, 2)]
     assert [len(report.ranks) for report in reports] == [512, 0, 512]
     assert reports[2].version > reports[1].version
     leader.group = leader.group.enter(Stopping(NOW))
-    assert leader.report(seen, NOW + 2, stored=True).ranks
+    assert leader.report(observation, NOW + 2, stored=True).ranks
 
 
 @pytest.mark.parametrize(("nodes", "lost", "step"), [(2, {1}, 42), (1024, set(), 56)])
@@ -76,14 +76,14 @@ def test_rules_allow_for_slower_heartbeats(nodes: int, lost: set[int], step: int
     port = PeerAddress("10.0.0.2", 1, "t")
     witness = status(0, peer_address=PeerAddress("10.0.0.1", 1, "t"), broken_links=(BrokenLink(port, 2.5),))
     others = (AgentObservation(n, status(n, peer_address=replace(port, port=n)), heard_at=NOW - 2.1) for n in range(1, nodes))
-    seen = look(AgentObservation(0, witness, heard_at=NOW), *others)
-    assert find_lost_nodes(group(Training(NOW - 10), given=spec(nodes)), seen, NOW).keys() == lost
+    observation = look(AgentObservation(0, witness, heard_at=NOW), *others)
+    assert find_lost_nodes(group(Training(NOW - 10), given=spec(nodes)), observation, NOW).keys() == lost
     assert choose_future_step([rank(n) for n in range(nodes)]) == step
 
 
-def test_a_consequence_is_not_judged_before_a_slow_heartbeat_is_overdue() -> None:
-    leader, seen = training(1024)
-    quiet = (replace(agent, heard_at=NOW - 0.2) for agent in seen.agents[1:])
+def test_a_secondary_failure_is_not_judged_before_a_slow_heartbeat_is_overdue() -> None:
+    leader, observation = training(1024)
+    quiet = (replace(agent, heard_at=NOW - 0.2) for agent in observation.agents[1:])
     assert decide_group(leader.group, look(status(0, VICTIM), *quiet), NOW + 5).reason == "WaitingForCulprit"
 
 
@@ -92,7 +92,7 @@ def test_a_phase_that_may_follow_each_step_waits_for_the_heartbeat(phase: RankPh
     assert (urgent_fields(rank(0, step=41, phase=phase)) != urgent_fields(rank(0, phase=RankPhase.STEP))) == at_once
 
 
-def test_an_agent_remembers_its_lineup_and_hosts(tmp_path: Path) -> None:
+def test_an_agent_remembers_the_newest_active_nodes_and_trusted_hosts(tmp_path: Path) -> None:
     async def run() -> None:
         async with led(led_spec(tmp_path), script="") as one:
             (agent,), first, new = one.agents, one.spec.nodes[0], NodePlace(1, "n1")

@@ -82,7 +82,7 @@ def test_a_later_program_with_a_plain_loop_lowers_the_level(run_job: Any) -> Non
     assert (report.outcome, report.checkpoint_step, report.protection.report.level) == ("SUCCEEDED", 6, "none")
 
 
-def test_a_script_cannot_catch_the_refusal(run_job: Any) -> None:
+def test_a_script_cannot_catch_the_refusal_of_too_little_protection(run_job: Any) -> None:
     report = run_job("try:\n    fall_back()\nexcept Exception:\n    time.sleep(600)", min_protection="snapshots", max_user_errors=3)
     assert (report.reason, report.generation) == ("UserError", 0)
     assert "is own_checkpoints. The trainer is too old. Upgrade it" in report.message
@@ -110,7 +110,7 @@ def test_sigterm_ends_a_script_that_has_stepped_down(run_job: Any) -> None:
 
 
 @pytest.mark.parametrize("command", [("python", "train.py"), ("sh", "-c", "python train.py; exit $?")])
-def test_a_crash_in_a_rank_is_ours(run_job: Any, command: tuple[str, ...]) -> None:
+def test_a_crash_of_keepstep_in_a_rank_is_an_internal_error(run_job: Any, command: tuple[str, ...]) -> None:
     report = run_job("run = keepstep.start()\ndel run._snapshots\nrun.step()", command=command, max_user_errors=3)
     (incident,) = report.incidents
     assert (report.reason, incident.kind, report.failures) == ("InternalError", "internal", ())
@@ -121,7 +121,7 @@ def test_a_crash_in_a_rank_is_ours(run_job: Any, command: tuple[str, ...]) -> No
 @pytest.mark.parametrize(
     ("broken", "place"), [("gc.freeze", "launcher.py"), ("os.chdir", "rank_process.py"), ("socket.create_server", "store_gate.py")]
 )
-def test_a_crash_before_the_script_is_ours(run_job: Any, tmp_path: Path, broken: str, place: str) -> None:
+def test_a_crash_of_keepstep_before_the_script_is_an_internal_error(run_job: Any, tmp_path: Path, broken: str, place: str) -> None:
     (tmp_path / "sitecustomize.py").write_text(f"import gc, os, socket\ndel {broken}")
     fields = {"framework": "pytorch", "strategy": "ddp"} if place == "store_gate.py" else {}
     report = run_job("", env={"PYTHONPATH": str(tmp_path)}, **fields)

@@ -20,7 +20,7 @@ from workers.coordinator import checkpoint_tasks
 from workers.coordinator.checkpoint_tasks import read_back_checkpoint
 from workers.system.background import BoundedExecutor
 
-FIRST, SECOND, THIRD = ["shared-0", "rank-0"], ["rank-1"], ["rank-2"]
+NODE_0_FILES, NODE_1_FILES, NODE_2_FILES = ["shared-0", "rank-0"], ["rank-1"], ["rank-2"]
 
 
 class Node:
@@ -49,9 +49,9 @@ def url(tmp_path: Path) -> str:
 @pytest.mark.parametrize(
     "read",
     [
-        pytest.param([FIRST, SECOND, THIRD], id="the nodes that wrote it"),
-        pytest.param([FIRST + THIRD, SECOND], id="fewer nodes"),
-        pytest.param([FIRST, SECOND, THIRD, []], id="more nodes"),
+        pytest.param([NODE_0_FILES, NODE_1_FILES, NODE_2_FILES], id="the nodes that wrote it"),
+        pytest.param([NODE_0_FILES + NODE_2_FILES, NODE_1_FILES], id="fewer nodes"),
+        pytest.param([NODE_0_FILES, NODE_1_FILES, NODE_2_FILES, []], id="more nodes"),
     ],
 )
 def test_every_file_is_read_once(url: str, read: list[list[str]]) -> None:
@@ -64,7 +64,7 @@ def test_every_file_is_read_once(url: str, read: list[list[str]]) -> None:
     assert read_back(url, nodes) == changed
 
 
-def test_a_lost_node_leaves_it_unverified_but_hides_no_damage(url: str) -> None:
+def test_a_lost_node_leaves_the_checkpoint_unverified_but_hides_no_damage(url: str) -> None:
     nodes = [Node(lost=True), Node(), Node()]
     assert read_back(url, nodes) == checkpoint_tasks.NOT_READ
     Path(url, "rank-2.safetensors").unlink()

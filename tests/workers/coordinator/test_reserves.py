@@ -18,20 +18,20 @@ from workers.policy.model.states import Need
 
 pytestmark = pytest.mark.slow
 
-FREE = NodePlace(7, "n7")
+RESERVE_NODE = NodePlace(7, "n7")
 
 
 async def add_reserve(group: Group) -> Actor:
     await group.until(lambda: group.coordinator.group.started_at)
-    await group.coordinator.assign(Assignment(reserves=(FREE,)), Secrets(), 1)
+    await group.coordinator.assign(Assignment(reserves=(RESERVE_NODE,)), Secrets(), 1)
     await group.until(lambda: [each for each in group.coordinator.group.membership.reserves if each.warming_since is None])
-    return group.actors[FREE.index]
+    return group.actors[RESERVE_NODE.index]
 
 
 async def await_status(group: Group, reserve: Actor) -> None:
     reserve.agent.context.notify_change()
     version = reserve.agent.status().version
-    await group.until(lambda: group.coordinator.agents.observations[FREE.index].status.version >= version)
+    await group.until(lambda: group.coordinator.agents.observations[RESERVE_NODE.index].status.version >= version)
 
 
 def test_a_group_that_closes_cleans_up_after_its_silent_reserve(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -43,7 +43,7 @@ def test_a_group_that_closes_cleans_up_after_its_silent_reserve(tmp_path: Path, 
             (await add_reserve(group)).answers.clear()
             monkeypatch.setattr(agents, "clean_up_machine", lambda key, place: not cleaned.append(place))
             assert await asyncio.wait_for(group.coordinator.close(1), agents.CLOSE_S)
-            assert cleaned == [FREE]
+            assert cleaned == [RESERVE_NODE]
 
     asyncio.run(run())
 
@@ -61,7 +61,7 @@ def test_users_get_the_notes_of_a_reserve_only_once_it_is_granted(tmp_path: Path
             await group.lose_nodes(group.spec.nodes[1])
             await group.until(lambda: group.coordinator.group.membership.lost)
             assert not has_note()
-            await group.coordinator.assign(Assignment(nodes=(FREE,)), Secrets(), 1)
+            await group.coordinator.assign(Assignment(nodes=(RESERVE_NODE,)), Secrets(), 1)
             await group.until(has_note)
 
     asyncio.run(run())

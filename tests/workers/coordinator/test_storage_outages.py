@@ -61,19 +61,19 @@ def mount(root: Path, target: str) -> None:
     (root / "new").replace(root / "mount")
 
 
-async def waits(group: Group) -> str:
+async def expect_storage_wait(group: Group) -> str:
     await group.until(lambda: group.coordinator.group.state.storage_wait, within=100)
     report = await group.coordinator.report()
     assert (report.waits_for_storage, report.outcome) == (True, None)
     return report.message
 
 
-async def ends(group: Group) -> GroupReport:
+async def wait_for_final_report(group: Group) -> GroupReport:
     await group.until(lambda: isinstance(group.coordinator.group.state, Ended), within=100)
     return await group.coordinator.report()
 
 
-async def reaches(group: Group, step: int) -> None:
+async def wait_for_step(group: Group, step: int) -> None:
     await group.until(
         lambda: group.coordinator.group.generation.has_progressed and {r.step for r in group.coordinator.group.ranks} == {step}, within=100
     )
@@ -87,15 +87,15 @@ def test_a_kill_an_error_and_the_end_wait_for_the_storage(tmp_path: Path, monkey
         mount(tmp_path, "real")
         async with coordinated(led_spec(tmp_path / "mount/job", 2, env={"GATES": str(tmp_path)}), monkeypatch, TRAINS) as group:
             for step in (10, 20, 29):
-                await reaches(group, step)
+                await wait_for_step(group, step)
                 mount(tmp_path, outage)
                 if step == 10:
                     os.kill(group.actors[1].agent.ranks.pids()[1], signal.SIGKILL)
-                    await waits(group)
+                    await expect_storage_wait(group)
                 (tmp_path / str(step)).touch()
-                assert ("not mounted" in await waits(group)) is (outage == "bare")
+                assert ("not mounted" in await expect_storage_wait(group)) is (outage == "bare")
                 mount(tmp_path, "real")
-            return await ends(group)
+            return await wait_for_final_report(group)
 
     report = asyncio.run(run())
     assert (report.outcome, report.checkpoint_step, len(report.failures)) == (Outcome.SUCCEEDED, 30, 1)
@@ -116,14 +116,14 @@ def test_after_a_power_cut_a_job_waits_for_its_mount(tmp_path: Path, monkeypatch
         mount(tmp_path, "bare")
         group = Group(replace(first, attempt=2, first_generation=1, prior_best_step=10, committed_step=10, owns_folder=True), monkeypatch)
         try:
-            assert "If the folder was deleted" in await waits(group)
+            assert "If the folder was deleted" in await expect_storage_wait(group)
             assert os.listdir(tmp_path / "bare") == []
             (tmp_path / "bare/job/logs").mkdir(parents=True)
             with pytest.raises(Unavailable, match="not mounted"):
                 StoredCheckpoints().list_records(first.storage_url, expected=True)
             mount(tmp_path, "real")
             (tmp_path / "10").touch()
-            await reaches(group, 20)
+            await wait_for_step(group, 20)
             assert (await group.coordinator.report()).resumed_step == 10
         finally:
             group.kill()
@@ -148,9 +148,9 @@ def test_an_object_store_gets_the_last_files_later(
             await group.until(lambda: isinstance(group.coordinator.group.state, Training), within=100)
             fsspec.filesystem("s3").call_s3("put_bucket_policy", Bucket="bucket", Policy=json.dumps({"Statement": [read_only]}))
             (tmp_path / "go").touch()
-            await waits(group)
+            await expect_storage_wait(group)
             fsspec.filesystem("s3").call_s3("delete_bucket_policy", Bucket="bucket")
-            return await ends(group)
+            return await wait_for_final_report(group)
         finally:
             group.kill()
             await group.lose_agents()

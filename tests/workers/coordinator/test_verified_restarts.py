@@ -99,6 +99,7 @@ class Job:
         return await self.restored(generation)
 
     def outcomes(self) -> list[tuple[Any, ...]]:
+        """Return (resumed step, lost steps, verification) of each incident."""
         return [(i.resumed_step, i.lost_steps, i.verification) for i in self.group.history.incidents]
 
     def events(self, reason: EventReason) -> str:
@@ -109,28 +110,28 @@ class Job:
         return {step: array[0] for step, arrays in files.items() for array in arrays.values() if array.size == 100}
 
 
-Play = Callable[..., None]
+RunScenario = Callable[..., None]
 
 
 @pytest.fixture
-def play(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Play:
-    """Return a function that trains until the third snapshot, and then runs a story."""
+def run_scenario(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> RunScenario:
+    """Return a function that trains until the third snapshot, and then runs a scenario."""
     from tests.workers.local_group import coordinated
 
-    async def main(story: Callable[[Job], Awaitable[None]], nodes: int = 1, **changes: Any) -> None:
+    async def main(scenario: Callable[[Job], Awaitable[None]], nodes: int = 1, **changes: Any) -> None:
         (until := tmp_path / "work" / "until").parent.mkdir()
         until.touch()
         async with coordinated(led_spec(tmp_path, nodes, **changes), monkeypatch, SCRIPT) as local:
             job = Job(local, until)
             for count in (1, 2, 3):
                 await job.train(count * changes.get("snapshot_every_steps", 1))
-            await story(job)
+            await scenario(job)
 
     return lambda *args, **changes: asyncio.run(main(*args, **changes))
 
 
-def test_only_the_first_recovery_repeats_a_step_and_no_checkpoint_is_missed(play: Play) -> None:
-    async def story(job: Job) -> None:
+def test_only_the_first_recovery_repeats_a_step_and_no_checkpoint_is_missed(run_scenario: RunScenario) -> None:
+    async def scenario(job: Job) -> None:
         assert await job.kill() == 2
         job.local.kill()
         job.local.lead()
@@ -145,13 +146,13 @@ def test_only_the_first_recovery_repeats_a_step_and_no_checkpoint_is_missed(play
         assert "Repeated 1 step; the checked step matched" in job.events(EventReason.RECOVERED)
         assert job.saved_weights() == {4: 10}
 
-    play(story, 2, every_steps=4)
+    run_scenario(scenario, 2, every_steps=4)
 
 
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("env", [{}, pytest.param(LARGE, marks=pytest.mark.exhaustive)], ids=["small", "large"])
-def test_a_replacement_goes_back_and_the_other_nodes_compare(play: Play, env: dict[str, str]) -> None:
-    async def story(job: Job) -> None:
+def test_a_replacement_goes_back_and_the_other_nodes_compare(run_scenario: RunScenario, env: dict[str, str]) -> None:
+    async def scenario(job: Job) -> None:
         assert await job.replace(1) == 2
         await job.protect(3)
         await job.train(4)
@@ -159,16 +160,16 @@ def test_a_replacement_goes_back_and_the_other_nodes_compare(play: Play, env: di
         assert job.outcomes() == [(2, 1, "exact")]
         assert job.group.resumes[-1].verification_detail.endswith("(on 1 of 2 ranks)")
 
-    play(story, 2, env=env)
+    run_scenario(scenario, 2, env=env)
 
 
 @pytest.mark.exhaustive
 @pytest.mark.parametrize(("damaged", "restored"), [(2, 3), (3, 2)])
-def test_a_damaged_snapshot_does_not_cost_the_other_one(play: Play, damaged: int, restored: int) -> None:
-    async def story(job: Job) -> None:
+def test_a_damaged_snapshot_does_not_cost_the_other_one(run_scenario: RunScenario, damaged: int, restored: int) -> None:
+    async def scenario(job: Job) -> None:
         flip(next(path for *_, path, header in iter_headers(job.agents[0].context.shm, [0]) if header.step == damaged), 10**7)
         assert await job.kill() == restored
         await job.train(4)
         assert job.outcomes()[0][:2] == (restored, 3 - restored)
 
-    play(story, env=LARGE)
+    run_scenario(scenario, env=LARGE)

@@ -13,7 +13,7 @@ from workers.policy.diagnosis.hang_proof import RankActivity, classify_activity,
 
 pytestmark = pytest.mark.slow
 
-BEGINS = """
+PRELUDE = """
 import fcntl, os, select, signal, socket, subprocess, sys, threading, time, multiprocessing
 from concurrent.futures import ThreadPoolExecutor
 
@@ -68,9 +68,9 @@ while True: f.seek(0); f.write(bytes(1 << 20)); time.sleep(0.01)""",
 }
 
 
-def found(home: Path, script: str) -> RankActivity:
+def classify_script(home: Path, script: str) -> RankActivity:
     async def run() -> RankActivity:
-        async with ranked(home, BEGINS + script) as one:
+        async with ranked(home, PRELUDE + script) as one:
             await one.until(lambda: "up" in one.log(0))
             await asyncio.sleep(0.5)
             (stacks,) = await asyncio.to_thread(take_stacks, one.ranks.pids())
@@ -84,18 +84,18 @@ def found(home: Path, script: str) -> RankActivity:
 @pytest.mark.parametrize("what", STUCK)
 def test_a_rank_that_waits_for_what_cannot_come_is_stuck(tmp_path: Path, what: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("workers.evidence.activity.MACHINE_KB_PER_S", 1e12)  # whatever else this machine does
-    assert found(tmp_path, STUCK[what]) is RankActivity.STUCK
+    assert classify_script(tmp_path, STUCK[what]) is RankActivity.STUCK
 
 
 def test_a_file_may_still_come_while_the_machine_moves_data(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("workers.evidence.activity.MACHINE_KB_PER_S", -1.0)
-    assert found(tmp_path, STUCK["a file that never opens, as on a dead file system"]) is RankActivity.BUSY
+    assert classify_script(tmp_path, STUCK["a file that never opens, as on a dead file system"]) is RankActivity.BUSY
 
 
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("what", BUSY)
 def test_a_rank_that_may_go_on_is_busy(tmp_path: Path, what: str) -> None:
-    assert found(tmp_path, BUSY[what]) is RankActivity.BUSY
+    assert classify_script(tmp_path, BUSY[what]) is RankActivity.BUSY
 
 
 GLOO = """

@@ -27,7 +27,7 @@ from workers.policy.diagnosis.verdict import FailureVerdict, judge_failure
 from workers.system.disks import describe_full_disks
 
 SILENT = GroupSilence(12.0, 0.0, 10.0, "timeouts.hang_s")
-EATS = """
+EXHAUSTS_MEMORY = """
 import os, time
 print("up", flush=True)
 while not os.path.exists("go"):
@@ -64,7 +64,7 @@ def verdict_of(reports: object) -> FailureVerdict:
 
 @pytest.mark.slow
 async def test_an_oom_kill_is_distinguished_from_other_kills(tmp_path: Path, small_cgroup: Path) -> None:
-    async with ranked(tmp_path, EATS) as one:
+    async with ranked(tmp_path, EXHAUSTS_MEMORY) as one:
         (small_cgroup / "cgroup.procs").write_text(str(one.ranks.pids()[0]))
         await one.until(lambda: one.cgroup(0) == small_cgroup)
         (one.work / "go").touch()
@@ -94,8 +94,8 @@ def test_a_process_that_has_ended_is_still_counted_where_it_lived(small_cgroup: 
         assert watch_memory(process.pid, known) is known
 
 
-async def test_a_sigkill_from_elsewhere_in_that_cgroup_is_a_signal(tmp_path: Path, small_cgroup: Path) -> None:
-    async with ranked(tmp_path, EATS) as one:
+async def test_a_plain_sigkill_in_a_limited_cgroup_is_not_an_oom_kill(tmp_path: Path, small_cgroup: Path) -> None:
+    async with ranked(tmp_path, EXHAUSTS_MEMORY) as one:
         pid = one.ranks.pids()[0]
         (small_cgroup / "cgroup.procs").write_text(str(pid))
         await one.until(lambda: one.cgroup(0) == small_cgroup)
@@ -116,7 +116,7 @@ def small_disk(tmp_path: Path) -> Iterator[Path]:
         yield Path(f"/proc/{holder.pid}/root{tmp_path}")
 
 
-FILLS = {
+WAYS_TO_FILL_A_DISK = {
     "by an error that names it": "open('big', 'wb').write(b'x' * (8 << 20))",
     "by an error that does not": "f = open('big', 'wb', 0)\nwhile f.write(b'x' * 65536) == 65536: pass\nraise RuntimeError('bad pos')",
     "by an exit code": "import os\ntry: open('big', 'wb').write(b'x' * (8 << 20))\nexcept OSError: os._exit(4)",
@@ -124,9 +124,11 @@ FILLS = {
 }
 
 
-@pytest.mark.parametrize("how", FILLS)
+@pytest.mark.parametrize("how", WAYS_TO_FILL_A_DISK)
 async def test_a_full_disk_has_a_class_of_its_own(tmp_path: Path, small_disk: Path, how: str) -> None:
-    async with ranked(tmp_path, f"import os\nos.chdir({str(small_disk)!r})\n{FILLS[how]}\n", env={"TMPDIR": str(small_disk)}) as one:
+    async with ranked(
+        tmp_path, f"import os\nos.chdir({str(small_disk)!r})\n{WAYS_TO_FILL_A_DISK[how]}\n", env={"TMPDIR": str(small_disk)}
+    ) as one:
         verdict = verdict_of(await one.all_ended())
     assert (verdict.kind, verdict.cause) == (FailureClass.DISK_FULL, "disk_full"), verdict.evidence
     assert str(small_disk) in verdict.evidence
@@ -281,7 +283,7 @@ while True:
 """
 
 
-def drilled(home: Path, fault: str, **changes: object) -> tuple[str, FailureVerdict]:
+def run_drill(home: Path, fault: str, **changes: object) -> tuple[str, FailureVerdict]:
     """What the drill said, and the verdict over what it did to a rank."""
 
     async def run() -> tuple[str, FailureVerdict]:
@@ -295,7 +297,7 @@ def drilled(home: Path, fault: str, **changes: object) -> tuple[str, FailureVerd
 
 @pytest.mark.slow
 def test_the_oom_drill_is_a_true_kill_by_the_kernel(tmp_path: Path, small_cgroup: Path) -> None:
-    said, verdict = drilled(tmp_path, "oom")
+    said, verdict = run_drill(tmp_path, "oom")
     assert "allocates memory in a cgroup of 64 MiB" in said
     assert (verdict.kind, verdict.cause, verdict.signal, verdict.drill) == (FailureClass.OUT_OF_MEMORY, "oom_killed", 9, "oom")
     folder = re.search(r"64 MiB, (\S+),", said)
@@ -306,13 +308,13 @@ def test_the_oom_drill_is_a_true_kill_by_the_kernel(tmp_path: Path, small_cgroup
 @pytest.mark.slow
 def test_the_oom_drill_says_so_where_it_cannot_have_a_cgroup(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("keepstep.system.resource_limits.ROOT", tmp_path / "none")
-    said, verdict = drilled(tmp_path, "oom")
+    said, verdict = run_drill(tmp_path, "oom")
     assert "it raises MemoryError instead" in said
     assert (verdict.kind, verdict.cause, verdict.drill) == (FailureClass.OUT_OF_MEMORY, "exception", "oom")
 
 
 def test_the_exit_drill_is_a_true_exit(tmp_path: Path) -> None:
-    _, verdict = drilled(tmp_path, "exit")
+    _, verdict = run_drill(tmp_path, "exit")
     assert (verdict.kind, verdict.exit_code, verdict.drill) == (FailureClass.INFRASTRUCTURE, 35, "exit")
 
 

@@ -52,7 +52,7 @@ print("done", end="")
 """
 
 
-def tick() -> None:
+def ignore_progress() -> None:
     pass
 
 
@@ -60,11 +60,11 @@ class Node:
     """The folders of a node that has begun generation 0."""
 
     def __init__(self, home: Path, url: str) -> None:
-        self.work, self.said = home / "work", list[str]()
+        self.work, self.warnings = home / "work", list[str]()
         self.work.mkdir(parents=True)
         (self.work / "train.py").write_text("from the bundle")
-        self.mirror = FileMirror(home, url, self.said.append)
-        self.mirror.begin((1, 0), tick)
+        self.mirror = FileMirror(home, url, self.warnings.append)
+        self.mirror.begin((1, 0), ignore_progress)
 
     def files(self) -> dict[str, str]:
         return {str(path.relative_to(self.work)): path.read_text() for path in self.work.rglob("*") if path.is_file()}
@@ -84,53 +84,53 @@ def test_new_changed_and_deleted_files_reach_other_nodes(node: Callable[[], Node
     os.mkfifo(first.work / "pipe")
     (first.work / ".git").mkdir()
     (first.work / ".git/index").write_text("each node has its own")
-    first.mirror.push((1, 0), tick)
-    second.mirror.begin((1, 1), tick)
+    first.mirror.push((1, 0), ignore_progress)
+    second.mirror.begin((1, 1), ignore_progress)
     assert sorted(os.listdir(second.work)) == ["step-1", "train.py"]
     (first.work / "step-1").rename(first.work / "step-2")
     (first.work / "latest").symlink_to("step-2/w")
-    first.mirror.push((1, 1), tick)
-    second.mirror.begin((1, 2), tick)
+    first.mirror.push((1, 1), ignore_progress)
+    second.mirror.begin((1, 2), ignore_progress)
     assert second.files() == {"train.py": "from the bundle", "step-2/w": "1", "latest": "1"}
     assert not (second.work / "step-1").exists()
     assert len(open_folder(s3_url).child("files/data").files()) == 1, "neither the bundle nor replaced versions take space"
     (second.work / "step-2/w").write_text("newer")
-    second.mirror.push((2, 0), tick)
+    second.mirror.push((2, 0), ignore_progress)
     (first.work / "step-2/w").write_text("from a node that was cut off")
-    first.mirror.push((1, 1), tick)
+    first.mirror.push((1, 1), ignore_progress)
     assert node().files()["step-2/w"] == "newer"
-    assert first.said == second.said == []
+    assert first.warnings == second.warnings == []
 
 
 def test_a_node_that_cleans_up_does_not_delete_what_another_writes_afterwards(node: Callable[[], Node]) -> None:
     first, second = node(), node()
     (first.work / "w").write_text("old")
-    first.mirror.push((1, 0), tick)
+    first.mirror.push((1, 0), ignore_progress)
     for one in (first, second):
-        one.mirror.begin((1, 1), tick)
+        one.mirror.begin((1, 1), ignore_progress)
         (one.work / "w").unlink()
     (first.work / "w").write_text("new")
     for one in (first, second):
-        one.mirror.push((1, 1), tick)
-    first.mirror.pull(tick, ["work/w"])
+        one.mirror.push((1, 1), ignore_progress)
+    first.mirror.pull(ignore_progress, ["work/w"])
     assert first.files().get("w") == "new"
 
 
 def test_a_half_written_file_is_never_restored_in_silence(node: Callable[[], Node], s3_url: str) -> None:
     first = node()
     (file := first.work / "last.pt").write_text("whole")
-    first.mirror.push((1, 0), tick)
+    first.mirror.push((1, 0), ignore_progress)
     with file.open("w") as opened:
         print("ha", end="", file=opened, flush=True)
-        first.mirror.push((1, 0), tick, lambda: processes.inodes_being_written([os.getpid()]))
+        first.mirror.push((1, 0), ignore_progress, lambda: processes.inodes_being_written([os.getpid()]))
     assert first.mirror.push((1, 0), lambda: file.write_text("half") and None) == ["work/last.pt"]  # type: ignore[arg-type]
     after_loss = node()
     assert after_loss.files()["last.pt"] == "whole"
-    assert "older or missing" in after_loss.said[0]
-    first.mirror.begin((1, 1), tick)  # as a new agent does
+    assert "older or missing" in after_loss.warnings[0]
+    first.mirror.begin((1, 1), ignore_progress)  # as a new agent does
     after_kill = node()
     assert after_kill.files()["last.pt"] == "half"
-    assert [("may be incomplete" in text, "work/last.pt" in text) for text in after_kill.said] == [(True, True)]
+    assert [("may be incomplete" in text, "work/last.pt" in text) for text in after_kill.warnings] == [(True, True)]
     data = open_folder(s3_url).child("files/data")
     data.write(data.files()[0].name, [b"hale"])
     with pytest.raises(StateError, match="does not match its checksum"):
@@ -157,7 +157,7 @@ def test_a_log_is_followed_across_parts_and_keeps_its_end(s3_url: str, monkeypat
     log, position, followed = object_store.RemoteLogParts(s3_url, Path("logs/a1/g0/rank-0.log")), None, b""
     for number in range(8):
         log.write(b"line %d\n" % number, 0, number + 1)
-        log.upload(tick)
+        log.upload(ignore_progress)
         chunk = logs.read_log(parts := logs.LogStore(s3_url).ranks(1, 0)[0], position, 1000)
         position, followed = chunk.position(len(chunk.data)), followed + chunk.data
         assert logs.read_line_times(parts, [logs.log_size(parts)]) == [number + 1]

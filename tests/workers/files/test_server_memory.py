@@ -20,7 +20,7 @@ CHECKPOINT = f"{JOB}/checkpoints/step-000000000020.a1.g0"
 
 
 @contextmanager
-def little_memory(limit: float = 20e6) -> Iterator[None]:
+def assert_peak_memory_below(limit: float = 20e6) -> Iterator[None]:
     tracemalloc.start()
     try:
         yield
@@ -36,14 +36,14 @@ def checkpoint(tmp_path: Path) -> Path:
     return folder
 
 
-def test_a_forged_list_of_outputs(tmp_path: Path) -> None:
+def test_an_output_manifest_with_a_path_outside_the_job_is_refused(tmp_path: Path) -> None:
     text = json.dumps({"files": [{"path": "../../other", "bytes": 0, "xxh3": "0" * 16}]})
     open_folder(str(tmp_path / "outputs")).write("model.json", [text.encode()])
     with pytest.raises(RefusedError, match="damaged"):
         JobFileReader(JOB, str(tmp_path), ["model"]).list_files_below()
 
 
-def test_a_forged_index(tmp_path: Path) -> None:
+def test_a_file_index_with_a_path_outside_the_job_is_refused(tmp_path: Path) -> None:
     folder = open_folder(f"memory:/{tmp_path}")
     text = json.dumps({"versions": {"work/a": {"generation": [1, 0], "written_ns": 0, "data": "../../other"}}})
     folder.child("files").write("a.json", [text.encode()])
@@ -80,6 +80,6 @@ def test_deleting_holds_no_list_of_files(tmp_path: Path) -> None:
     folder.make()
     for number in range(2000):
         (tmp_path / JOB / f"{number:0250}").touch()
-    with little_memory(300_000):
+    with assert_peak_memory_below(300_000):
         folder.remove_all()
     assert not folder.exists()

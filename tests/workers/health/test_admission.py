@@ -36,7 +36,7 @@ def test_closed_ports_are_named() -> None:
 
 
 @pytest.mark.skipif(detect_vendor() is not None, reason="needs a machine without a GPU driver")
-def test_a_card_without_its_driver_or_library(tmp_path: Path) -> None:
+def test_a_gpu_without_its_driver_or_library_fails_admission(tmp_path: Path) -> None:
     assert admission.check_gpus(None, tmp_path) == "no GPU"
     (card := tmp_path / "bus/pci/devices/0000:3b:00.0").mkdir(parents=True)
     (card / "vendor").write_text("0x10de\n")

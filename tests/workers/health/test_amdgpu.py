@@ -23,7 +23,7 @@ DEVICE = {
     "hwmon/hwmon5/temp3_crit": 85000, "hwmon/hwmon5/power1_input": 612000000, "ras/aca_umc": "ue: 2\nce: 9\nde: 0",
     "ras/aca_gfx": "ue: 1\nce: 0", "ras/gpu_vram_bad_pages": "0x00000001 : 0x00001000 : R\n0x00000002 : 0x00001000 : P",
 }  # fmt: skip
-SECOND = "sys/class/drm/renderD138/device"
+SECOND_GPU = "sys/class/drm/renderD138/device"
 
 
 def write(root: Path, files: dict[str, object]) -> None:
@@ -44,7 +44,7 @@ def root(tmp_path: Path) -> Path:
     return tmp_path
 
 
-def test_what_the_probe_reads(root: Path) -> None:
+def test_the_probe_reads_the_containers_gpus_from_sysfs(root: Path) -> None:
     reading = AmdGpuProbe(str(root))(False)
     assert reading["driver"] == {"": {"gpus": 2, "error": ""}}
     assert reading["gpu"]["1"] == {
@@ -63,19 +63,19 @@ def test_gpus_have_the_numbers_that_hip_gives_them(root: Path, monkeypatch: pyte
 
 
 def test_partitions_are_left_alone(root: Path) -> None:
-    write(root / SECOND, {"current_compute_partition": "CPX"})
+    write(root / SECOND_GPU, {"current_compute_partition": "CPX"})
     assert (idle_gpus(AmdGpuProbe(str(root))(False), "", reserved=True), list(read_memory(str(root)))) == ([], ["0"])
 
 
 @pytest.mark.parametrize(
     ("file", "content", "polls", "conditions"),
     [
-        (f"{SECOND}/config", b"\xff" * 64, 2, {"GpuLost"}),
-        pytest.param(f"{SECOND}/config", b"\xff" * 64, 1, set(), id="a reset"),
-        pytest.param(f"{SECOND}/config", b"\xff" * 4 + bytes(60), 9, set(), id="a virtual function"),
-        (f"{SECOND}/ras/aca_umc", b"ue: 3\nce: 9\n", 1, {"EccUncorrected"}),
-        pytest.param(f"{SECOND}/ras/aca_umc", b"ue: 2\nce: 99\n", 9, set(), id="corrected errors"),
-        (f"{SECOND}/hwmon/hwmon5/temp3_input", b"85000", 9, {"GpuHot"}),
+        (f"{SECOND_GPU}/config", b"\xff" * 64, 2, {"GpuLost"}),
+        pytest.param(f"{SECOND_GPU}/config", b"\xff" * 64, 1, set(), id="a reset"),
+        pytest.param(f"{SECOND_GPU}/config", b"\xff" * 4 + bytes(60), 9, set(), id="a virtual function"),
+        (f"{SECOND_GPU}/ras/aca_umc", b"ue: 3\nce: 9\n", 1, {"EccUncorrected"}),
+        pytest.param(f"{SECOND_GPU}/ras/aca_umc", b"ue: 2\nce: 99\n", 9, set(), id="corrected errors"),
+        (f"{SECOND_GPU}/hwmon/hwmon5/temp3_input", b"85000", 9, {"GpuHot"}),
         (f"{KFD}/topology/nodes/10/gpu_id", b"0", 3, {"GpuCountLow"}),
     ],
     ids=lambda value: "" if isinstance(value, bytes) else None,

@@ -38,7 +38,7 @@ def test_each_check_notices_corrupted_data(folder: Path, failing: tuple[str, ...
 
 
 @pytest.mark.slow
-def test_an_unusable_folder_missing_storage_and_slow_memory(folder: Path) -> None:
+def test_an_unusable_folder_missing_storage_and_slow_memory_fail_their_checks(folder: Path) -> None:
     (folder / "tmp").touch()
     results = CheckRunner(replace(CONFIG, minimum_gb_per_second={"memory": 1e6}), str(folder / "unmounted")).run(CheckLevel.QUICK)
     assert [one.name for one in results if one.status is CheckStatus.FAILED] == ["launch", "memory", "disk", "storage"]
@@ -65,7 +65,7 @@ def test_a_quick_check_of_several_gpus_includes_their_all_reduce(folder: Path) -
 
 
 @pytest.mark.slow
-def test_the_work_for_gpus_on_the_cpu() -> None:
+def test_the_gpu_check_excuses_an_unsupported_gpu_but_not_ecc_errors_or_wrong_results() -> None:
     from workers.health.checks.torch_checks import excuse_gpu_error, exercise_device
 
     assert excuse_gpu_error(RuntimeError("CUDA error: no kernel image is available"))["status"] == "skipped"
@@ -127,4 +127,5 @@ def verdicts(nodes: str, partners: str, bad: Collection[str], seed: int) -> str:
     ],
 )
 def test_pairs_blame_only_bad_nodes(nodes: str, partners: str, bad: str, expected: str) -> None:
+    """``expected`` has a letter for each node: passed, failed, unknown or skipped."""
     assert {verdicts(nodes, partners, bad, seed) for seed in range(50)} == {expected}

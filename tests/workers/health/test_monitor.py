@@ -25,7 +25,7 @@ from workers.health.tracking import ConditionOnset, HealthState
 
 CONFIG = load_config()
 CLOCK = itertools.count(1e9, 5)
-EXPECTED = {
+CONDITIONS_BY_RECORDING = {
     "healthy": {},
     "xid-79": {"XidNeedsReboot": "drain"},
     "xid-48": {"XidFatal": "drain"},
@@ -56,7 +56,7 @@ def poll(monitor: NodeMonitor, recording: Recording | None) -> HealthReport:
     return monitor.poll(next(CLOCK), 0.0, recording).report
 
 
-def recorded(report: HealthReport) -> dict[str, str]:
+def recorded_conditions(report: HealthReport) -> dict[str, str]:
     """Leaves out the conditions of the machine that runs this test."""
     return {one.type: one.action for one in report.conditions if one.message.endswith("(recorded device)")}
 
@@ -69,22 +69,22 @@ def monitor() -> Iterator[NodeMonitor]:
 
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("name", sorted({path.stem for path in EXAMPLES.iterdir()} - {"nvml-hangs"}))
-def test_a_recorded_fault(monitor: NodeMonitor, name: str) -> None:
+def test_each_shipped_recording_raises_its_conditions(monitor: NodeMonitor, name: str) -> None:
     recording = load_recording(EXAMPLES / f"{name}.yaml")
     eventually(lambda: poll(monitor, recording).settled)
     *_, report = (poll(monitor, recording) for _ in range(30))
-    assert recorded(report) == EXPECTED[name]
+    assert recorded_conditions(report) == CONDITIONS_BY_RECORDING[name]
     assert not any("unknown" in one.message for one in report.conditions)
-    assert recorded(poll(monitor, None)) == {}
+    assert recorded_conditions(poll(monitor, None)) == {}
 
 
 @pytest.mark.slow
-def test_nvml_hangs_and_comes_back() -> None:
+def test_a_node_is_cordoned_only_while_nvml_hangs() -> None:
     hangs = load_recording(EXAMPLES / "nvml-hangs.yaml")
     with closing(NodeMonitor(replace(CONFIG, probe_timeout_seconds=0.5), "")) as monitor:
-        assert eventually(lambda: recorded(poll(monitor, hangs)).get("GpuDriverHung")) == "cordon"
+        assert eventually(lambda: recorded_conditions(poll(monitor, hangs)).get("GpuDriverHung")) == "cordon"
         cured = replace(hangs, frames=hangs.frames[:1])
-        eventually(lambda: not recorded(poll(monitor, cured)))
+        eventually(lambda: not recorded_conditions(poll(monitor, cured)))
         assert [gpu.power_w for gpu in poll(monitor, cured).usage.gpus] == [610, 625]
 
 
@@ -130,7 +130,7 @@ def test_a_failed_job_finds_a_new_xid_before_the_next_poll(monitor: NodeMonitor)
     eventually(lambda: monitor.poll(0.0, 0.0, recording).report.settled)
     fault = eventually(monitor.read_fault)
     assert (fault.is_fatal, fault.drill, "XID 79" in fault.text) == (True, "recorded_device", True)
-    assert recorded(monitor.await_alert(0).report) == {"XidNeedsReboot": "drain"}
+    assert recorded_conditions(monitor.await_alert(0).report) == {"XidNeedsReboot": "drain"}
 
     monitor.poll(5.0, 0.0, recording, MonitorOrders(ignored=(("XidNeedsReboot", "GPU 1"),)))
     assert monitor.read_fault() is None

@@ -54,12 +54,12 @@ def write(root: Path, files: dict[str, str]) -> None:
         (root / name).write_text(text + "\n")
 
 
-def waiting(pid: int, switches: int, parent: int = 1) -> dict[str, str]:
+def process_in_disk_sleep(pid: int, switches: int, parent: int = 1) -> dict[str, str]:
     fields = f"Pid:\t{pid}\nPPid:\t{parent}\nShdPnd:\t0000000000000000\nvoluntary_ctxt_switches:\t{switches}"
     return {f"proc/{pid}/status": f"Name:\tdd\nState:\tD (disk sleep)\n{fields}"}
 
 
-def test_a_real_process_that_survives_sigkill(freezer: Freezer) -> None:
+def test_the_host_probe_reports_a_process_that_survives_sigkill(freezer: Freezer) -> None:
     with subprocess.Popen(["sleep", "60"]) as process:
         freezer.freeze(process.pid)
         process.kill()
@@ -72,12 +72,12 @@ def test_a_real_process_that_survives_sigkill(freezer: Freezer) -> None:
 
 def test_the_host_probe_reads_cpu_memory_stuck_processes_and_links(tmp_path: Path) -> None:
     write(tmp_path, {"proc/stat": "cpu 10 0 0 10 0 0 0 0 0 0", "proc/meminfo": "MemTotal: 200 kB\nMemAvailable: 50 kB"})
-    write(tmp_path, waiting(5, 1, parent=2) | waiting(6, 1) | waiting(7, 1))
+    write(tmp_path, process_in_disk_sleep(5, 1, parent=2) | process_in_disk_sleep(6, 1) | process_in_disk_sleep(7, 1))
     write(tmp_path / "sys/class/net", {"eth0/device": "", "eth0/operstate": "down", "veth1/operstate": "down"})
     write(tmp_path / "sys/class/infiniband/mlx5_0/ports/1", {"state": "4: ACTIVE", "counters/link_downed": "2"})
     probe = HostProbe(str(tmp_path))
     probe(now=0)
-    write(tmp_path, {"proc/stat": "cpu 70 0 10 30 0 0 0 10 0 0"} | waiting(6, 2))
+    write(tmp_path, {"proc/stat": "cpu 70 0 10 30 0 0 0 10 0 0"} | process_in_disk_sleep(6, 2))
     assert probe(now=300) == {
         "host": {
             "": {"memory_percent": 75, "cpu_percent": 80, "cpu_steal_percent": 10, "stuck_seconds": 300, "stuck_process": "dd (pid 7)"}
@@ -99,6 +99,6 @@ def test_a_real_file_system_fills_up_and_turns_read_only(tmp_path: Path) -> None
     assert [(one["free_mb"], one["free_percent"], one["read_only"]) for one in disks] == [(4, 100, False), (0, 0, True)]
 
 
-def test_records_of_the_kernel_log() -> None:
+def test_kmsg_parsing_skips_continuation_lines_and_incomplete_records() -> None:
     records = b"4,339,5000000,-,caller=T1;NVRM: a;b\n SUBSYSTEM=pci\n6,340,7000000,c;\xff\n6,341,70"
     assert parse_kmsg(records, now=10) == [KernelLogLine(339, 5, "NVRM: a;b"), KernelLogLine(340, 3, "\ufffd")]

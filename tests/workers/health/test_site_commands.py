@@ -25,27 +25,27 @@ SCRIPT = Path(__file__).parents[3] / "deploy" / "repair-node.sh"
 
 
 @pytest.fixture
-def runs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+def repair_log(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """The repair command adds a line to this file, and fails."""
     monkeypatch.setattr(site_commands, "TMP", tmp_path / "tmp")
     monkeypatch.setenv(REPAIR_COMMAND, f"echo $KEEPSTEP_NODE $KEEPSTEP_REMEDY >> {tmp_path}/runs; echo trying; echo no luck >&2; exit 3")
     return tmp_path / "runs"
 
 
-def test_the_repair_reports_its_exit_code_and_last_line(runs: Path) -> None:
+def test_the_repair_reports_its_exit_code_and_last_line(repair_log: Path) -> None:
     repair = SiteRepair("gpu-2", "first-start")
     result = wait_for("its result", lambda: repair.follow(ORDER))
     assert result.exit_code == 3
     assert result.last_line == "no luck"
 
 
-def test_new_monitors_do_not_repeat_a_repair(runs: Path) -> None:
+def test_new_monitors_do_not_repeat_a_repair(repair_log: Path) -> None:
     SiteRepair("gpu-2", "first-start").follow(ORDER)
     wait_for("its result", lambda: SiteRepair("gpu-2", "first-start").follow(ORDER))
-    assert runs.read_text() == "gpu-2 reset_gpu\n"
+    assert repair_log.read_text() == "gpu-2 reset_gpu\n"
 
 
-def test_an_order_does_not_apply_after_a_restart_of_the_node(runs: Path) -> None:
+def test_an_order_does_not_apply_after_a_restart_of_the_node(repair_log: Path) -> None:
     SiteRepair("gpu-2", "second-start").follow(ORDER)
     assert not site_commands.TMP.exists()
 

@@ -20,7 +20,7 @@ from workers.contract.health import HealthReport, SpotNotice
 from workers.health.probes import spot
 
 
-def asked_again(service: Metadata) -> None:
+def wait_for_more_polls(service: Metadata) -> None:
     wanted, deadline = service.requests + 5, time.monotonic() + 30
     while service.requests < wanted:
         assert time.monotonic() < deadline
@@ -31,12 +31,12 @@ def asked_again(service: Metadata) -> None:
 def test_a_notice_is_found_and_outlasts_a_broken_service(cloud: str, seconds: float, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(spot, "POLL_S", 0.01)
     with metadata() as service, closing(spot.SpotWatcher(cloud, service.url)) as watcher:
-        asked_again(service)
+        wait_for_more_polls(service)
         assert watcher.notice() is None
         service.ends_at = ends_at = time.time() + seconds
-        asked_again(service)
+        wait_for_more_polls(service)
         service.broken = True
-        asked_again(service)
+        wait_for_more_polls(service)
         notice = watcher.notice()
     assert notice is not None
     assert cloud in notice.text.lower()
@@ -60,13 +60,15 @@ def test_the_firmware_names_the_cloud(tmp_path: Path, name: str, text: str, clou
 def test_notices_drain_any_number_of_nodes_until_these_are_gone() -> None:
     nodes, records = [node(f"n{number}") for number in range(4)], dict[str, NodeRecord]()
 
-    def look(notice: SpotNotice | None, now: float) -> list[tuple[DesiredNodeState, float | None]]:
+    def plan_with_notice(notice: SpotNotice | None, now: float) -> list[tuple[DesiredNodeState, float | None]]:
         plan = plan_nodes(NodePlanInput(records, nodes, reports={n.name: HealthReport((), "", now, notice=notice) for n in nodes}), now)
         assert not plan.alarms
         records.update({change.record.name: change.record for change in plan.changes})
         return [(n.desired, n.deadline) for n in apply_cordons(ClusterView((), {}, {}, tuple(nodes)), records, now).nodes or ()]
 
-    assert look(SpotNotice("it ends", 120), NOW) == look(None, NOW + 5) == [(DesiredNodeState.DRAINING, NOW + 120)] * 4
+    assert (
+        plan_with_notice(SpotNotice("it ends", 120), NOW) == plan_with_notice(None, NOW + 5) == [(DesiredNodeState.DRAINING, NOW + 120)] * 4
+    )
     nodes[0] = replace(nodes[0], state=NodeState.UNREACHABLE)
-    assert look(None, NOW + 121)[:2] == [(DesiredNodeState.SCHEDULABLE, None), (DesiredNodeState.DRAINING, NOW + 120)]
-    assert look(None, NOW + 200) == [(DesiredNodeState.SCHEDULABLE, None)] * 4
+    assert plan_with_notice(None, NOW + 121)[:2] == [(DesiredNodeState.SCHEDULABLE, None), (DesiredNodeState.DRAINING, NOW + 120)]
+    assert plan_with_notice(None, NOW + 200) == [(DesiredNodeState.SCHEDULABLE, None)] * 4

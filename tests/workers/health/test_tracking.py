@@ -37,6 +37,7 @@ class Node:
         self.lines: list[tuple[float, str]] = []
 
     def poll(self, reading: dict[str, Any] | None = None, times: int = 1, unreadable: tuple[str, ...] = ()) -> dict[str, str]:
+        """Poll ``times`` times, 5 s apart. Return the action of each condition by its type."""
         for _ in range(times):
             self.now += 5
             lines = [KernelLogLine(number, self.now - at, text) for number, (at, text) in enumerate(self.lines)]
@@ -69,7 +70,7 @@ def node() -> Node:
     return Node()
 
 
-LINES = {
+CONDITIONS_BY_LOG_LINE = {
     **{xid(code): {"XidApplication": "record"} for code in (13, 31, 94)},
     **{xid(code): {"XidHarmless": "record"} for code in (43, 45, 63, 74)},
     **{xid(code): {"XidFatal": "drain"} for code in (48, 95)},
@@ -94,9 +95,9 @@ LINES = {
 }
 
 
-@pytest.mark.parametrize("line", LINES)
-def test_a_line_of_the_kernel_log(node: Node, line: str) -> None:
-    assert node.log(line) == LINES[line]
+@pytest.mark.parametrize("line", CONDITIONS_BY_LOG_LINE)
+def test_a_kernel_log_line_raises_its_conditions(node: Node, line: str) -> None:
+    assert node.log(line) == CONDITIONS_BY_LOG_LINE[line]
     assert all(one.evidence == line for one in node.conditions)
 
 
@@ -131,7 +132,9 @@ READINGS = [  # a healthy reading, a later one, and the conditions when that las
 
 
 @pytest.mark.parametrize(("before", "after", "expected"), READINGS)
-def test_a_reading_that_lasts(node: Node, before: dict[str, Any], after: dict[str, Any], expected: dict[str, str]) -> None:
+def test_a_lasting_reading_raises_its_conditions(
+    node: Node, before: dict[str, Any], after: dict[str, Any], expected: dict[str, str]
+) -> None:
     assert node.poll(before) == {}
     assert node.poll(after, times=12) == expected
 
@@ -154,7 +157,7 @@ def test_old_lines_count_only_on_a_node_that_was_watched_before(node: Node) -> N
     assert node.log(xid(79), age_s=3600) == {"XidNeedsReboot": "drain"}
 
 
-def test_doubt_ends_when_the_signal_cannot_be_read(node: Node) -> None:
+def test_a_pending_fault_ends_when_its_signal_cannot_be_read(node: Node) -> None:
     node.poll(gpu(slowdown_bits=0x08))
     node.poll({"driver": {"": {"error": "Unknown"}}})
     assert not tracking.has_pending_fault(node.state, node.rules)
@@ -169,7 +172,7 @@ def test_a_new_monitor_does_not_count_lines_again(node: Node) -> None:
     assert node.log(xid(79), xid(13)) == {"XidApplication": "record", "XidRepeated": "warn", "XidNeedsReboot": "drain"}
 
 
-def test_what_ends_with_time_with_a_reboot_and_with_a_person(node: Node) -> None:
+def test_conditions_end_with_time_a_reboot_or_a_manual_clear_depending_on_their_type(node: Node) -> None:
     node.log(xid(999), xid(79), xid(54))
     node.poll(gpu(error="GpuIsLost"))
     node.now += 86_400
@@ -234,7 +237,7 @@ def test_changed_rules_apply_to_conditions_that_hold(node: Node) -> None:
 
 
 @pytest.mark.parametrize("text", ["", "[]", '{"real": 1}'])
-def test_a_damaged_memory_is_an_empty_one(text: str) -> None:
+def test_a_damaged_monitor_state_loads_as_empty(text: str) -> None:
     assert load_monitor_state(text) == MonitorState()
 
 

@@ -60,7 +60,7 @@ def times_of(part: Path, *offsets: int) -> list[int]:
 
 
 def test_output_has_the_time_at_which_it_was_read_not_stored(pump: LogPump, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    stuck, path = Stuck(monkeypatch), tmp_path / "rank-0.log"
+    stuck, path = HangingStorage(monkeypatch), tmp_path / "rank-0.log"
     fd, clock = pump.open(0, path), [time.time_ns()]
     for data in (b"one\n", b"two\n"):
         write(fd, data)
@@ -147,13 +147,15 @@ FULL = (log_parts.PART_BYTES, log_parts.PART_BYTES)
 @pytest.mark.parametrize(
     ("before", "gone"),
     [
-        pytest.param([FULL] * 3, 0, id="room for one more"),
-        pytest.param([FULL] * 6, 3, id="three of six"),
+        pytest.param([FULL] * 3, 0, id="three full logs leave room for one more"),
+        pytest.param([FULL] * 6, 3, id="three of six full logs are removed"),
         pytest.param([(10, 0), (500, 0), *[FULL] * 3, (500, 0)], 3, id="the oldest go, but for one that is smaller than the mark"),
         pytest.param([(500, 0)] * 50, 0, id="many small ones"),
     ],
 )
-def test_the_oldest_logs_of_a_rank_go_where_all_take_too_much(tmp_path: Path, before: list[tuple[int, int]], gone: int) -> None:
+def test_the_oldest_logs_of_a_rank_are_removed_if_all_together_are_too_large(
+    tmp_path: Path, before: list[tuple[int, int]], gone: int
+) -> None:
     """Sizes of (newest, older) part by generation, the oldest first, over two attempts."""
     made = [tmp_path / log_name(1 + n // 2, n, 3) for n in range(len(before))]
     for path, sizes in zip(made, before, strict=True):
@@ -201,12 +203,12 @@ def size_of(path: Path) -> int:
 
 
 def test_a_full_disk_is_reported_once_and_training_continues(
-    pump: LogPump, problems: Problems, tmp_path: Path, limited: Callable[[int], None]
+    pump: LogPump, problems: Problems, tmp_path: Path, limit_file_size: Callable[[int], None]
 ) -> None:
     path = tmp_path / "rank-0.log"
     path.touch()
     os.truncate(path, 1 << 30)
-    limited(1 << 30)
+    limit_file_size(1 << 30)
     fd = pump.open(0, path)
     for _ in range(20):
         write(fd, b"x" * 50_000)
@@ -219,14 +221,14 @@ def test_a_full_disk_is_reported_once_and_training_continues(
 
 
 @pytest.fixture
-def limited() -> Iterator[Callable[[int], None]]:
+def limit_file_size() -> Iterator[Callable[[int], None]]:
     """Sets how large the files of this process may be."""
     before = resource.getrlimit(resource.RLIMIT_FSIZE)
     yield lambda size: resource.setrlimit(resource.RLIMIT_FSIZE, (size, before[1]))
     resource.setrlimit(resource.RLIMIT_FSIZE, before)
 
 
-class Stuck:
+class HangingStorage:
     """Storage that takes nothing until ``go``."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -241,7 +243,7 @@ def test_storage_that_hangs_stops_neither_rank_nor_agent_and_the_gap_is_marked(
 ) -> None:
     monkeypatch.setattr(logs, "QUEUE_BYTES", 1000)
     monkeypatch.setattr(logs, "STALL_S", 0.1)
-    stuck = Stuck(monkeypatch)
+    stuck = HangingStorage(monkeypatch)
     path = tmp_path / "rank-0.log"
     fd = pump.open(0, path)
     lines = [b"%06d\n" % i for i in range(1_000_000)]
@@ -253,18 +255,18 @@ def test_storage_that_hangs_stops_neither_rank_nor_agent_and_the_gap_is_marked(
     pump.close(0)
     assert pump.settle(20)
     stored = path.read_bytes()
-    kept, left_out = re.sub(GAP, b"", stored), sum(int(n) for n in re.findall(GAP, stored))
+    kept, left_out = re.sub(GAP_NOTE, b"", stored), sum(int(n) for n in re.findall(GAP_NOTE, stored))
     assert len(kept) + left_out == sum(map(len, lines))
     assert left_out > 0
     assert kept.startswith(lines[0])
 
 
-GAP = rb"\n\[keepstep: storage accepted no data, (\d+) bytes are missing here\]\n"
+GAP_NOTE = rb"\n\[keepstep: storage accepted no data, (\d+) bytes are missing here\]\n"
 
 
 def test_a_rank_waits_for_storage_that_is_only_slow(pump: LogPump, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(logs, "QUEUE_BYTES", 1000)
-    stuck = Stuck(monkeypatch)
+    stuck = HangingStorage(monkeypatch)
     path = tmp_path / "rank-0.log"
     fd = pump.open(0, path)
     os.set_blocking(fd, False)

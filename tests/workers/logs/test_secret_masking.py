@@ -30,7 +30,7 @@ from workers.contract.secrets import Secrets
 from workers.logs.capture import LogPump
 from workers.policy.model.actions import StageCheckpoint
 
-VALUE = "tok_4f9a\\7c\n"
+SECRET = "tok_4f9a\\7c\n"
 values = st.lists(st.text("abc", min_size=1, max_size=9), min_size=1, max_size=3)
 chunks = st.lists(st.one_of(st.binary(max_size=12), st.text("abc", max_size=12).map(str.encode)), max_size=12)
 
@@ -53,12 +53,12 @@ def test_no_secret_passes_at_any_chunk_boundary(hidden: list[str], parts: list[b
 
 @pytest.mark.slow
 @given(chunks)
-def test_what_holds_no_value_comes_out_as_it_went_in(parts: list[bytes]) -> None:
+def test_output_without_a_secret_passes_unchanged(parts: list[bytes]) -> None:
     whole = b"".join(parts)
     assert streamed(SecretMask(["zebra-crossing"]), parts) == whole
 
 
-def test_only_the_start_of_a_value_is_held_back() -> None:
+def test_only_the_possible_start_of_a_secret_is_held_back() -> None:
     stream = StreamMasker(SecretMask(["password123"]))
     assert stream.feed(b"no line end, pass") == b"no line end, "
     assert stream.feed(b"word: ") == b"password: "
@@ -70,27 +70,27 @@ def test_only_the_start_of_a_value_is_held_back() -> None:
 
 @pytest.mark.parametrize(
     "text",
-    [VALUE, repr(VALUE), ascii(VALUE), json.dumps({"k": VALUE}), quote(VALUE, safe=""), base64.b64encode(VALUE.encode()).decode()],
+    [SECRET, repr(SECRET), ascii(SECRET), json.dumps({"k": SECRET}), quote(SECRET, safe=""), base64.b64encode(SECRET.encode()).decode()],
 )
-def test_usual_spellings_are_values_too(text: str) -> None:
-    masked = SecretMask([VALUE]).text(f"<{text}>")
+def test_common_encodings_of_a_secret_are_masked_too(text: str) -> None:
+    masked = SecretMask([SECRET]).text(f"<{text}>")
     assert "***" in masked
     assert "4f9a" not in masked
 
 
-def test_each_line_of_a_long_key_is_a_value() -> None:
+def test_each_line_of_a_multiline_key_is_masked() -> None:
     assert SecretMask(["-----BEGIN KEY-----\nMIIEabcdef\nxyz\n"]).text("  MIIEabcdef\nxyz") == "  ***\nxyz"
 
 
 @pytest.mark.parametrize("shown", ["hunter2%40home", "hunter2@home", "postgresql://me:hunter2%40home@db/x"])
-def test_the_password_of_a_url_is_a_value(shown: str) -> None:
+def test_the_password_of_a_secret_url_is_masked_on_its_own(shown: str) -> None:
     assert SecretMask(["postgresql://me:hunter2%40home@db/x"]).text(f"({shown})") == "(***)"
     assert SecretMask(["http://[::1"]).text("http://[::1") == "***", "no URL, hidden as a whole"
 
 
 def status_with(text: str) -> AgentStatus:
     """Return a status with ``text`` in every field for people, and the secret in every name that code compares."""
-    name = f"a/{VALUE}/b"
+    name = f"a/{SECRET}/b"
     error = ErrorReport(name, text, text, name)
     report = RankReport(0, 0, name, 0, 0, None, RankState.RUNNING, drill=name, error=error, nonfinite=((text, 4),), tail=text)
     report = replace(report, oom_killed=text, disk_full=text)
@@ -117,12 +117,12 @@ def status_with(text: str) -> AgentStatus:
 
 
 def test_an_agent_status_has_its_texts_masked_but_not_its_names() -> None:
-    assert SecretMask([VALUE]).message(status_with(f"it is {VALUE}!")) == status_with("it is ***!")
-    status = status_with(VALUE)
+    assert SecretMask([SECRET]).message(status_with(f"it is {SECRET}!")) == status_with("it is ***!")
+    status = status_with(SECRET)
     assert SecretMask([]).message(status) is status
 
 
-async def test_a_path_or_a_file_that_is_called_like_a_value_is_still_found(tmp_path: Path) -> None:
+async def test_a_path_that_contains_a_secret_is_still_found(tmp_path: Path) -> None:
     url, file = f"{tmp_path}/postgres/checkpoints/step-5", "out/postgres.pt"
     given = led_spec(tmp_path / "postgres", files=(file,))
     async with led(given, "print('to postgres')", Secrets({"DB_USER": "postgres"})) as group:

@@ -42,7 +42,7 @@ def use(cache: NodeCache, name: str, make: Callable[[Path], None] = fill) -> Cac
     return cache.use(name, make, lambda: None)
 
 
-def names(cache: NodeCache) -> set[str]:
+def cached_names(cache: NodeCache) -> set[str]:
     return {path.name.partition(".")[0] for path in cache.root.iterdir()}
 
 
@@ -50,11 +50,11 @@ def test_the_least_recently_used_goes_unless_it_is_in_use(cache: NodeCache) -> N
     held = use(cache, "held")
     for name in ("a", "b"):
         use(cache, name).close()
-    assert names(cache) == {"held", "b"}
+    assert cached_names(cache) == {"held", "b"}
     time.sleep(0.02)
     held.close()
     use(cache, "c").close()
-    assert names(cache) == {"held", "c"}
+    assert cached_names(cache) == {"held", "c"}
     assert cache.root.stat().st_mode & 0o077 == 0
 
 
@@ -63,7 +63,7 @@ def test_a_full_disk_also_frees_a_folder_that_is_still_being_flushed(tmp_path: P
     cache = NodeCache(tmp_path / "cache", 2.5 * MB)
     use(cache, "downloads").close()
     cache.evict_all()
-    assert names(cache) == set()
+    assert cached_names(cache) == set()
 
 
 def test_the_work_of_a_killed_process_is_done_again_or_removed(cache: NodeCache) -> None:
@@ -76,7 +76,7 @@ def test_the_work_of_a_killed_process_is_done_again_or_removed(cache: NodeCache)
         process.join()
         assert (cache.root / name / "data").exists()
     use(cache, "again").close()
-    assert names(cache) == {"again"}
+    assert cached_names(cache) == {"again"}
 
 
 @pytest.mark.parametrize("flushed", [True, False])

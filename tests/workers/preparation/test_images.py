@@ -101,7 +101,7 @@ def in_image(folder: Path, image: str = IMAGE) -> GroupSpec:
     return led_spec(folder / "job", runtime=RuntimeSpec(image=image, packages=("tool",)), env={"OF_ALL": "job:$OF_ALL${NODE_FOLDER:-}"})
 
 
-def facts(folder: Path) -> list:
+def read_rank_facts(folder: Path) -> list:
     return json.loads((folder / "job/work/facts.json").read_text())
 
 
@@ -130,10 +130,10 @@ def test_a_job_recovers_in_its_container_and_leaves_nothing(podman: Podman, tmp_
             ranks = group.actors[0].agent.ranks
             launcher = group.actors[0].agent.parts.launcher
             await group.until(lambda: ranks.all_training)
-            assert facts(tmp_path)[:3] == [PREFIX, ["image", "node", "job:image", None, None], True]
+            assert read_rank_facts(tmp_path)[:3] == [PREFIX, ["image", "node", "job:image", None, None], True]
             assert await asyncio.to_thread(is_seen_training, ranks.pids()[0])
             for generation, victim in enumerate(("rank", "launcher", "the engine's client"), 1):
-                (container,), rank, daemon = podman.containers()[-1:], ranks.pids()[0], facts(tmp_path)[3]
+                (container,), rank, daemon = podman.containers()[-1:], ranks.pids()[0], read_rank_facts(tmp_path)[3]
                 os.kill({"rank": rank, "launcher": psutil.Process(rank).ppid()}.get(victim, launcher.pid), signal.SIGKILL)
                 await group.until(
                     lambda: ranks.generation == generation and ranks.all_training and group.coordinator.group.generation.has_progressed,  # noqa: B023
@@ -144,7 +144,7 @@ def test_a_job_recovers_in_its_container_and_leaves_nothing(podman: Podman, tmp_
                 assert (podman.containers() == [container]) == (victim == "rank")
             logs = [file.read_text() for file in sorted((tmp_path / "job").rglob("*.log")) if "resumed at" in file.read_text()]
             assert ["resumed at 0.0" in log for log in logs] == [True, False, False, False]
-            return [ranks.pids()[0], facts(tmp_path)[3]]
+            return [ranks.pids()[0], read_rank_facts(tmp_path)[3]]
 
     pids = asyncio.run(run())
     eventually(lambda: have_ended(*pids) and not podman.containers())
@@ -159,7 +159,7 @@ def test_secrets_stay_out_of_command_lines_and_exec_runs_in_the_image(podman: Po
         async with led(given, SCRIPT, Secrets({"TOKEN": secret})) as group:
             await group.launch()
             await group.until(group.steps)
-            assert facts(tmp_path)[1][2:] == [f"{secret}-variable", None, secret]
+            assert read_rank_facts(tmp_path)[1][2:] == [f"{secret}-variable", None, secret]
             assert secret not in str([process.info for process in psutil.process_iter(["cmdline"])])
             assert secret.encode() not in podman.run("inspect", "--latest").stdout
             agent, pieces = group.agents[0], []
@@ -213,23 +213,23 @@ def test_no_command_line_reveals_the_path_of_an_upload(node: Node, tmp_path: Pat
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("engine", ["podman", "apptainer"])
 def test_a_killed_agent_leaves_no_container_even_if_its_launcher_is_frozen(podman: Podman, tmp_path: Path, engine: str) -> None:
-    given = in_image(tmp_path, IMAGE if engine == "podman" else sif(tmp_path))
+    given = in_image(tmp_path, IMAGE if engine == "podman" else build_apptainer_image(tmp_path))
     with subprocess.Popen([sys.executable, "-c", AGENT], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as agent:
         try:
             agent.stdin.write(pickle.dumps((given, SCRIPT)))
             agent.stdin.close()
             rank = int(agent.stdout.readline())
-            assert facts(tmp_path)[0] == PREFIX
+            assert read_rank_facts(tmp_path)[0] == PREFIX
             assert is_seen_training(rank)
             os.kill(launcher := psutil.Process(rank).ppid(), signal.SIGSTOP)
         finally:
             agent.kill()
             agent.wait()
             assert clean_up_group(given.key) == []
-    eventually(lambda: have_ended(launcher, rank, facts(tmp_path)[3]) and not podman.containers())
+    eventually(lambda: have_ended(launcher, rank, read_rank_facts(tmp_path)[3]) and not podman.containers())
 
 
-def sif(folder: Path) -> str:
+def build_apptainer_image(folder: Path) -> str:
     if shutil.which("apptainer") is None:
         pytest.skip("needs apptainer")
     pack_python(folder / "image.tar")

@@ -46,15 +46,15 @@ def new_node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callab
 
 @pytest.fixture
 def bucket(s3_url: str) -> str:  # noqa: F811
-    return fill("s3://bucket/data")
+    return write_files("s3://bucket/data")
 
 
 @pytest.fixture(params=["disk", "bucket"])
-def place(request: pytest.FixtureRequest, tmp_path: Path) -> str:
-    return str(request.getfixturevalue("bucket")) if request.param == "bucket" else fill(str(tmp_path / "data"))
+def data_url(request: pytest.FixtureRequest, tmp_path: Path) -> str:
+    return str(request.getfixturevalue("bucket")) if request.param == "bucket" else write_files(str(tmp_path / "data"))
 
 
-def fill(url: str, files: dict[str, bytes] = FILES) -> str:
+def write_files(url: str, files: dict[str, bytes] = FILES) -> str:
     filesystem, top = fsspec.url_to_fs(url)
     for path, data in files.items():
         filesystem.makedirs(f"{top}/{path}".rpartition("/")[0], exist_ok=True)
@@ -62,40 +62,40 @@ def fill(url: str, files: dict[str, bytes] = FILES) -> str:
     return url
 
 
-def reading(folder: Path, url: str, kind: Any = "place", **changes: Any) -> GroupSpec:
+def job_with_input(folder: Path, url: str, kind: Any = "place", **changes: Any) -> GroupSpec:
     return job(folder, changes={"inputs": (InputSpec("data", url, kind),), **changes})
 
 
-def seen(node: Node) -> dict[str, bytes]:
+def read_input_files(node: Node) -> dict[str, bytes]:
     top = node.work / "inputs/data"
     return {str(file.relative_to(top)): file.read_bytes() for file in top.rglob("*") if file.is_file()}
 
 
-def copies(node: Node) -> int:
+def count_copies(node: Node) -> int:
     return sum(doing.startswith("copying inputs/data: 0.0 MiB of") for doing in node.done)
 
 
 @pytest.mark.exhaustive
 def test_jobs_that_start_together_share_one_read_only_copy(bucket: str, new_node: Callable[[], Node], tmp_path: Path) -> None:
-    fill(bucket, {"other/x": b"x"})
-    fill("s3://bucket/data2", {"neighbor": b"x"})
+    write_files(bucket, {"other/x": b"x"})
+    write_files("s3://bucket/data2", {"neighbor": b"x"})
     fsspec.filesystem("s3").call_s3("put_object", Bucket="bucket", Key="data/deep/", Body=b"")  # as consoles mark a folder
     node = new_node()
     with ThreadPoolExecutor() as pool:
-        list(pool.map(node.prepare, [reading(tmp_path, bucket) for _ in range(3)]))
-    assert (seen(node), copies(node)) == (FILES | {"other/x": b"x"}, 1)
+        list(pool.map(node.prepare, [job_with_input(tmp_path, bucket) for _ in range(3)]))
+    assert (read_input_files(node), count_copies(node)) == (FILES | {"other/x": b"x"}, 1)
     copy = (node.work / "inputs/data").resolve()
     assert not [path for path in (copy, *copy.rglob("*")) if path.stat().st_mode & 0o222]
 
     (copy / "a.txt").chmod(0o600)
     (copy / "a.txt").write_bytes(b"worse")
-    node.prepare(reading(tmp_path, bucket))
-    assert (seen(node)["a.txt"], copies(node)) == (b"first", 2)
+    node.prepare(job_with_input(tmp_path, bucket))
+    assert (read_input_files(node)["a.txt"], count_copies(node)) == (b"first", 2)
 
 
 @pytest.mark.slow
 def test_a_shared_working_directory_leads_each_node_to_its_own_cache(bucket: str, new_node: Callable[[], Node], tmp_path: Path) -> None:
-    given, first, second = reading(tmp_path, bucket), new_node(), new_node()
+    given, first, second = job_with_input(tmp_path, bucket), new_node(), new_node()
     second.work = first.work
     first.prepare(given)
     target = (first.work / "inputs/data").readlink()
@@ -106,10 +106,10 @@ def test_a_shared_working_directory_leads_each_node_to_its_own_cache(bucket: str
 
 
 def test_a_path_is_used_in_place_and_through_its_links(new_node: Callable[[], Node], tmp_path: Path) -> None:
-    data, node = Path(fill(str(tmp_path / "data"))), new_node()
-    (data / "linked").symlink_to(fill(str(tmp_path / "elsewhere"), {"c": b"c"}))
+    data, node = Path(write_files(str(tmp_path / "data"))), new_node()
+    (data / "linked").symlink_to(write_files(str(tmp_path / "elsewhere"), {"c": b"c"}))
     (data / "deep/loop").symlink_to(data)
-    node.prepare(given := reading(tmp_path, str(data)))
+    node.prepare(given := job_with_input(tmp_path, str(data)))
     assert (node.work / "inputs/data").resolve() == data
     assert not node.cache.root.exists()
     (tmp_path / "elsewhere/c").write_text("more")
@@ -118,41 +118,41 @@ def test_a_path_is_used_in_place_and_through_its_links(new_node: Callable[[], No
 
 
 @pytest.mark.slow
-def test_a_single_file_appears_in_a_folder(place: str, new_node: Callable[[], Node], tmp_path: Path) -> None:
-    (node := new_node()).prepare(reading(tmp_path, f"{place}/a.txt"))
-    assert seen(node) == {"a.txt": b"first"}
+def test_a_single_file_appears_in_a_folder(data_url: str, new_node: Callable[[], Node], tmp_path: Path) -> None:
+    (node := new_node()).prepare(job_with_input(tmp_path, f"{data_url}/a.txt"))
+    assert read_input_files(node) == {"a.txt": b"first"}
 
 
 @pytest.mark.slow
-def test_an_added_file_only_warns_and_no_copy_has_it(place: str, new_node: Callable[[], Node], tmp_path: Path) -> None:
-    new_node().prepare(given := reading(tmp_path, place))
-    fill(place, {"0": b"new"})
+def test_an_added_file_only_warns_and_no_copy_has_it(data_url: str, new_node: Callable[[], Node], tmp_path: Path) -> None:
+    new_node().prepare(given := job_with_input(tmp_path, data_url))
+    write_files(data_url, {"0": b"new"})
     (node := new_node()).prepare(replace(given, attempt=2, first_generation=3))
     assert "'0' is new" in node.preparations[-1].changed_inputs["data"]
-    assert ("0" in seen(node)) == ("://" not in place)
+    assert ("0" in read_input_files(node)) == ("://" not in data_url)
 
 
 @pytest.mark.slow
-def test_a_job_does_not_resume_on_other_data_but_its_retry_does(place: str, new_node: Callable[[], Node], tmp_path: Path) -> None:
-    (node := new_node()).prepare(given := reading(tmp_path, place))
+def test_a_job_does_not_resume_on_other_data_but_its_retry_does(data_url: str, new_node: Callable[[], Node], tmp_path: Path) -> None:
+    (node := new_node()).prepare(given := job_with_input(tmp_path, data_url))
     later = replace(given, attempt=2, first_generation=3)
     new_node().prepare(later)
-    fill(place, {"a.txt": b"other"})  # the same size
-    if "://" not in place:
-        os.utime(f"{place}/a.txt", (1, 1))
+    write_files(data_url, {"a.txt": b"other"})  # the same size
+    if "://" not in data_url:
+        os.utime(f"{data_url}/a.txt", (1, 1))
     for one in (node, new_node()):
         with pytest.raises(ChangedInput, match=r"inputs\.data: .* 'a\.txt' has the version .* `keepstep retry`"):
             one.prepare(later)
-    fill(place, {"0": b"new"})
-    node.prepare(reading(tmp_path, place, parent_url=given.storage_url))
-    assert seen(node) == FILES | {"a.txt": b"other", "0": b"new"}
+    write_files(data_url, {"0": b"new"})
+    node.prepare(job_with_input(tmp_path, data_url, parent_url=given.storage_url))
+    assert read_input_files(node) == FILES | {"a.txt": b"other", "0": b"new"}
     assert "'0' is new, and 1 more file differs. This retry uses the new data" in node.preparations[-1].changed_inputs["data"]
 
 
 @pytest.mark.slow
 def test_data_that_changes_during_the_copy_is_never_cached(bucket: str, new_node: Callable[[], Node], tmp_path: Path) -> None:
-    preparation = (node := new_node()).preparation(reading(tmp_path, bucket))
-    preparation._changed = lambda: preparation.activity.startswith("copying") and fill(bucket, {"a.txt": b"other"})
+    preparation = (node := new_node()).preparation(job_with_input(tmp_path, bucket))
+    preparation._changed = lambda: preparation.activity.startswith("copying") and write_files(bucket, {"a.txt": b"other"})
     with pytest.raises(ChangedInput, match=r"'a\.txt'"):
         prepare_node(preparation, True)
     assert not list(node.cache.root.glob("*.complete"))
@@ -162,38 +162,38 @@ def test_data_that_changes_during_the_copy_is_never_cached(bucket: str, new_node
 def test_an_object_cannot_leave_the_copy(bucket: str, new_node: Callable[[], Node], tmp_path: Path) -> None:
     fsspec.filesystem("s3").call_s3("put_object", Bucket="bucket", Key="data/x/../../../../out", Body=b"x")
     with pytest.raises(UnusableJob, match="cannot be the name of a file"):
-        new_node().prepare(reading(tmp_path, bucket))
+        new_node().prepare(job_with_input(tmp_path, bucket))
 
 
 @pytest.mark.slow
 def test_a_forged_record_lets_no_object_leave_the_copy(bucket: str, new_node: Callable[[], Node], tmp_path: Path) -> None:
-    outside, given = tmp_path / "outside", reading(tmp_path, bucket)
+    outside, given = tmp_path / "outside", job_with_input(tmp_path, bucket)
     fsspec.filesystem("s3").call_s3("put_object", Bucket="bucket", Key=f"data/{outside}", Body=b"x")
-    fill(given.storage_url, {"inputs/data.json.gz": encode_listing(open_input_source(given.inputs[0], {}).listing())})
+    write_files(given.storage_url, {"inputs/data.json.gz": encode_listing(open_input_source(given.inputs[0], {}).listing())})
     with pytest.raises(CannotPrepare, match="cannot be the name of a file"):
         new_node().prepare(given)
     assert not outside.exists()
 
 
 @pytest.mark.slow
-def test_an_output_is_checked_against_its_manifest(place: str, new_node: Callable[[], Node], tmp_path: Path) -> None:
+def test_an_output_is_checked_against_its_manifest(data_url: str, new_node: Callable[[], Node], tmp_path: Path) -> None:
     files = [{"path": path, "bytes": len(data), "xxh3": xxhash.xxh3_64_hexdigest(data)} for path, data in FILES.items()]
-    fill(place.rpartition("/")[0], {"data.json": json.dumps({"files": files}).encode()})
-    (node := new_node()).prepare(reading(tmp_path, place, "output"))
-    assert seen(node) == FILES
-    fill(place, {"a.txt": b"other"})
+    write_files(data_url.rpartition("/")[0], {"data.json": json.dumps({"files": files}).encode()})
+    (node := new_node()).prepare(job_with_input(tmp_path, data_url, "output"))
+    assert read_input_files(node) == FILES
+    write_files(data_url, {"a.txt": b"other"})
     with pytest.raises(UnusableJob, match=r"'a\.txt' in .* differs from what its job stored"):
-        new_node().prepare(reading(tmp_path, place, "output"))
-    fill(place.rpartition("/")[0], {"data.json": b'{"files": [{}]}'})
+        new_node().prepare(job_with_input(tmp_path, data_url, "output"))
+    write_files(data_url.rpartition("/")[0], {"data.json": b'{"files": [{}]}'})
     with pytest.raises(UnusableJob, match=r"data\.json is damaged; restore"):
-        new_node().prepare(reading(tmp_path, place, "output"))
+        new_node().prepare(job_with_input(tmp_path, data_url, "output"))
 
 
 def test_a_missing_path_is_the_users_error_unless_another_node_has_seen_it(new_node: Callable[[], Node], tmp_path: Path) -> None:
-    given = reading(tmp_path, str(tmp_path / "data"))
+    given = job_with_input(tmp_path, str(tmp_path / "data"))
     with pytest.raises(UnusableJob, match=r"inputs\.data: .* does not exist"):
         new_node().prepare(given)
-    fill(str(tmp_path / "data"))
+    write_files(str(tmp_path / "data"))
     new_node().prepare(given)
     shutil.rmtree(tmp_path / "data")
     with pytest.raises(CannotPrepare, match="mount it") as raised:
@@ -207,24 +207,24 @@ def test_a_refusal_is_the_users_error_unless_another_node_has_read_the_data(
     def refuse(*_: object, **__: object) -> None:
         raise PermissionError("Access Denied")
 
-    url = fill(f"memory://{tmp_path.name}")
-    new_node().prepare(started := reading(tmp_path, url))
+    url = write_files(f"memory://{tmp_path.name}")
+    new_node().prepare(started := job_with_input(tmp_path, url))
     monkeypatch.setattr(MemoryFileSystem, "find", refuse)
-    for given, is_users in ((reading(tmp_path, url), True), (started, False)):
+    for given, is_users in ((job_with_input(tmp_path, url), True), (started, False)):
         with pytest.raises(CannotPrepare, match="Access Denied; give the nodes access") as raised:
             new_node().prepare(given)
         assert isinstance(raised.value, UnusableJob) == is_users
 
 
 def test_an_input_never_replaces_the_jobs_own_files(new_node: Callable[[], Node], tmp_path: Path) -> None:
-    fill(str((node := new_node()).work / "inputs/data"), {"mine": b"x"})
+    write_files(str((node := new_node()).work / "inputs/data"), {"mine": b"x"})
     with pytest.raises(UnusableJob, match="the job's code has its own inputs/data"):
-        node.prepare(reading(tmp_path, fill(str(tmp_path / "data"))))
+        node.prepare(job_with_input(tmp_path, write_files(str(tmp_path / "data"))))
 
 
 @pytest.mark.slow
 def test_an_agent_reports_changed_data(tmp_path: Path) -> None:
-    fields = {"inputs": (InputSpec("data", fill(str(tmp_path / "data"))),)}
+    fields = {"inputs": (InputSpec("data", write_files(str(tmp_path / "data"))),)}
 
     async def status(given: GroupSpec) -> Any:
         async with led(given) as group:

@@ -140,7 +140,9 @@ def test_the_path_of_the_cache_may_contain_the_separators_of_uv(node: Node, tmp_
         ({}, {"setup": ("bash", "-ec", "cd wheels&&pip install *.whl")}),
     ],
 )
-def test_the_cache_goes_by_content(new_node: Callable[..., Node], tmp_path: Path, files: dict[str, Any], runtime: dict[str, Any]) -> None:
+def test_the_environment_is_rebuilt_if_a_wheel_changes_but_not_if_the_script_does(
+    new_node: Callable[..., Node], tmp_path: Path, files: dict[str, Any], runtime: dict[str, Any]
+) -> None:
     def mine(edit: str, script: str) -> Any:
         name, data = wheel("mine", "1.0", extra=edit)
         return job(tmp_path, {**files, f"wheels/{name}": data, "train.py": script}, **runtime)
@@ -235,7 +237,9 @@ def test_the_framework_comes_in_its_tested_version_unless_the_job_chooses(node: 
         ({"setup": ("sh", "-c", "echo broken; exit 3")}, "runtime.setup failed.*broken"),
     ],
 )
-def test_a_mistake_is_the_users_unless_the_job_has_run(node: Node, tmp_path: Path, runtime: dict[str, Any], said: str) -> None:
+def test_a_failing_runtime_is_the_users_error_unless_the_job_has_run(
+    node: Node, tmp_path: Path, runtime: dict[str, Any], said: str
+) -> None:
     with pytest.raises(UnusableJob, match=said):
         node.prepare(given := job(tmp_path, {}, **runtime))
     assert "failed: runtime" in log_of(given)
@@ -246,7 +250,7 @@ def test_a_mistake_is_the_users_unless_the_job_has_run(node: Node, tmp_path: Pat
 
 
 @pytest.mark.parametrize("outage", ["refused", "503"])
-def test_an_outage_of_the_index_is_not_the_users(new_node: Callable[..., Node], index: Index, tmp_path: Path, outage: str) -> None:
+def test_an_outage_of_the_index_is_not_the_users_error(new_node: Callable[..., Node], index: Index, tmp_path: Path, outage: str) -> None:
     index.status = 503
     with pytest.raises(CannotPrepare, match="Failed to fetch") as caught:
         new_node(PIP_INDEX_URL=index.url if outage == "503" else "http://127.0.0.1:1").prepare(job(tmp_path, packages=("tool",)))

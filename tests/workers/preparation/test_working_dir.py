@@ -128,7 +128,7 @@ def test_entries_stay_below_the_directory(storage: Path, tmp_path: Path) -> None
     assert not (tmp_path / "escaped.py").exists()
 
 
-def test_with_an_object_store_it_lies_on_the_node(monkeypatch: pytest.MonkeyPatch, tmp_path: Path, code: str) -> None:
+def test_with_an_object_store_the_working_directory_is_on_the_node(monkeypatch: pytest.MonkeyPatch, tmp_path: Path, code: str) -> None:
     """The bundle comes through fsspec there."""
 
     monkeypatch.setattr(working_dir, "USERS_TMP", tmp_path / "keepstep-0")

@@ -127,7 +127,9 @@ class Job:
         return restore.source, restore.step
 
 
-def run(folder: Path, patch: pytest.MonkeyPatch, script: str, nodes: int, story: Callable[[Job], Awaitable[None]], **limits: Any) -> None:
+def run_after_two_steps(
+    folder: Path, patch: pytest.MonkeyPatch, script: str, nodes: int, scenario: Callable[[Job], Awaitable[None]], **limits: Any
+) -> None:
     from tests.workers.local_group import coordinated
 
     async def main() -> None:
@@ -139,7 +141,7 @@ def run(folder: Path, patch: pytest.MonkeyPatch, script: str, nodes: int, story:
             job = Job(group, until)
             await job.train()
             await job.train()
-            await story(job)
+            await scenario(job)
             assert group.coordinator.group.inventory.checkpoints == () or isinstance(group.coordinator.group.state, Ended)
             assert all(incident.cause != "exception" for incident in group.coordinator.group.history.incidents)
 
@@ -150,7 +152,7 @@ def run(folder: Path, patch: pytest.MonkeyPatch, script: str, nodes: int, story:
     ("script", "nodes"), [(PLAIN, 3), pytest.param(FULLY_SHARD, 2, marks=pytest.mark.exhaustive)], ids=["parity", "mirror of fully_shard"]
 )
 def test_lost_nodes_come_back_one_after_the_other(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, script: str, nodes: int) -> None:
-    async def story(job: Job) -> None:
+    async def scenario(job: Job) -> None:
         assert await job.lose(0) == (Source.PEER, 2)
         await job.safe()  # the new node protects the restored step
         generation = job.group.coordinator.group.generation.number
@@ -159,12 +161,12 @@ def test_lost_nodes_come_back_one_after_the_other(tmp_path: Path, monkeypatch: p
         assert await job.lose(1) == (Source.PEER, 2)
         await job.train()
 
-    run(tmp_path, monkeypatch, script, nodes, story)
+    run_after_two_steps(tmp_path, monkeypatch, script, nodes, scenario)
 
 
 @pytest.mark.parametrize("suspended", [True, pytest.param(False, marks=pytest.mark.exhaustive)], ids=["suspended", "no replacement comes"])
 def test_survivors_save_the_share_of_a_lost_node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, suspended: bool) -> None:
-    async def story(job: Job) -> None:
+    async def scenario(job: Job) -> None:
         coordinator, stand_in = job.group.coordinator, job.agents[0]
         await job.group.lose_nodes(coordinator.group.spec.nodes[1])
         await job.group.until(lambda: coordinator.group.membership.lost)
@@ -182,12 +184,12 @@ def test_survivors_save_the_share_of_a_lost_node(tmp_path: Path, monkeypatch: py
             (1, 2),
         ]  # no more than before
 
-    run(tmp_path, monkeypatch, PLAIN, 3, story, replace_s=900.0 if suspended else 0.0)
+    run_after_two_steps(tmp_path, monkeypatch, PLAIN, 3, scenario, replace_s=900.0 if suspended else 0.0)
 
 
 @pytest.mark.exhaustive
 def test_four_nodes_survive_one_loss_after_the_other_but_not_two_at_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    async def story(job: Job) -> None:
+    async def scenario(job: Job) -> None:
         assert await job.lose(2) == (Source.PEER, 2)
         await job.train()
         for agent in job.agents:
@@ -203,12 +205,12 @@ def test_four_nodes_survive_one_loss_after_the_other_but_not_two_at_once(tmp_pat
         assert await job.lose(0, 3) == (Source.NONE, 0)
         assert "Two nodes that back each other up were lost" in job.events(EventReason.STATE_UNUSABLE)
 
-    run(tmp_path, monkeypatch, FULLY_SHARD, 4, story, network_s=3600.0)  # no link breaks, as in the built-in cluster
+    run_after_two_steps(tmp_path, monkeypatch, FULLY_SHARD, 4, scenario, network_s=3600.0)  # no link breaks, as in the built-in cluster
 
 
 @pytest.mark.exhaustive
 def test_four_nodes_shrink_to_one_and_leave_nothing_of_earlier_sizes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    async def story(job: Job) -> None:
+    async def scenario(job: Job) -> None:
         for position in (1, 0, 1):
             assert await job.lose(position, replaced=False) == (Source.PEER, job.step)
             assert sizes(job) == {len(job.agents) + 1}  # the restored step stays protected
@@ -220,4 +222,4 @@ def test_four_nodes_shrink_to_one_and_leave_nothing_of_earlier_sizes(tmp_path: P
     def sizes(job: Job) -> set[int]:
         return {held.world_size for agent in job.agents for held in list_held_parity(agent.context.shm)}
 
-    run(tmp_path, monkeypatch, FULLY_SHARD, 4, story, min_nodes=1, shrink_s=0.0)
+    run_after_two_steps(tmp_path, monkeypatch, FULLY_SHARD, 4, scenario, min_nodes=1, shrink_s=0.0)

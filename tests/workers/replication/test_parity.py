@@ -30,7 +30,7 @@ from workers.replication.peer_port import PeerChannel
 from workers.replication.sources import PeerSource, SectionAddress, SnapshotSource, section_size
 from workers.system.background import start_thread
 
-EVEN = [[4 * BLOCK]] * 3
+THREE_EQUAL_NODES = [[4 * BLOCK]] * 3
 
 
 class Nodes:
@@ -54,6 +54,7 @@ class Nodes:
             writer.write(step, {"shared": np.arange(100)}, {"weights": weights, "step": step}, pin=False)
 
     def protect(self, step: int, in_place: bool = False) -> None:
+        """Take snapshots of ``step``, and write their parity on every node."""
         self.snapshot(step)
         for parity in self.parity:
             parity.protect(step, in_place)
@@ -76,7 +77,7 @@ class Nodes:
     def original(self, rank: int, step: int) -> bytes:
         return self.read(PeerSource(self.ports[self.home[rank]]), rank, step)
 
-    def accepted(self, rank: int, step: int) -> bytes | None:
+    def rebuilt(self, rank: int, step: int) -> bytes | None:
         """Return the rebuilt part if a reader would use it."""
         with contextlib.suppress(StateError):
             header = self.source(rank).header(SectionAddress(step, self.size, rank, SectionKind.OWN))
@@ -92,11 +93,11 @@ class Nodes:
         return next((path, head) for path, _, head in iter_parity_files(self.shm[node]) if head and head.step == step)
 
 
-Make = Callable[[Sequence[Sequence[int]]], Nodes]
+MakeNodes = Callable[[Sequence[Sequence[int]]], Nodes]
 
 
 @pytest.fixture
-def make(tmp_path: Path) -> Iterator[Make]:
+def make_nodes(tmp_path: Path) -> Iterator[MakeNodes]:
     with contextlib.ExitStack() as stack:
         yield lambda sizes: Nodes(stack, tmp_path, sizes)
 
@@ -110,20 +111,20 @@ def make(tmp_path: Path) -> Iterator[Make]:
         [[9 * BLOCK + 7, 8], [BLOCK, 3 * BLOCK], [4 * BLOCK - 999, 8], [2 * BLOCK], []],
         [[3 * BLOCK], []],
     ],
-    ids=["mirror", "four", "uneven", "one serves"],
+    ids=["two mirrored nodes", "four equal nodes", "uneven sizes", "a node without training ranks"],
 )
-def test_any_range_of_any_rank_is_rebuilt_without_its_node(make: Make, sizes: list[list[int]]) -> None:
-    nodes = make(sizes)
+def test_any_range_of_any_rank_is_rebuilt_without_its_node(make_nodes: MakeNodes, sizes: list[list[int]]) -> None:
+    nodes = make_nodes(sizes)
     nodes.protect(1)
     for rank in range(nodes.size):
         whole = nodes.original(rank, 1)
-        assert nodes.accepted(rank, 1) == whole
+        assert nodes.rebuilt(rank, 1) == whole
         for start, stop in ((len(whole) // 3, len(whole) // 2), (len(whole) // 2, len(whole) - 3), (len(whole) - 9, len(whole))):
             assert nodes.read(nodes.source(rank), rank, 1, start, stop - start) == whole[start:stop]
 
 
-def test_two_steps_take_two_stripes_of_memory_and_the_kept_one_is_never_touched(make: Make) -> None:
-    nodes = make([[12 * BLOCK - 999]] * 4)
+def test_two_steps_take_two_stripes_of_memory_and_the_kept_one_is_never_touched(make_nodes: MakeNodes) -> None:
+    nodes = make_nodes([[12 * BLOCK - 999]] * 4)
     nodes.protect(1)
     kept = nodes.file(0, 1)[0].read_bytes()
     for step in (2, 3, 4):
@@ -140,13 +141,13 @@ def test_two_steps_take_two_stripes_of_memory_and_the_kept_one_is_never_touched(
     assert [held.step for held in list_held_parity(nodes.shm[0])] == [1]
 
 
-def test_parity_in_place_takes_the_memory_of_one_step(make: Make) -> None:
-    nodes = make([[3 * BLOCK]] * 2)
+def test_parity_in_place_takes_the_memory_of_one_step(make_nodes: MakeNodes) -> None:
+    nodes = make_nodes([[3 * BLOCK]] * 2)
     for step, in_place in enumerate((False, False, True, True), 1):
         nodes.protect(step, in_place)
     assert list(nodes.shm[0].glob("parity*")) == [nodes.file(0, 4)[0]]
     assert len(nodes.list_mappings(0)) == 1
-    assert nodes.accepted(1, 4) == nodes.original(1, 4)
+    assert nodes.rebuilt(1, 4) == nodes.original(1, 4)
 
 
 def overwrite_half(nodes: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -166,24 +167,24 @@ def overwrite_half(nodes: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:
         nodes.parity[0].protect(2, in_place=True)
 
 
-def test_half_overwritten_parity_is_neither_served_nor_built_upon(make: Make, monkeypatch: pytest.MonkeyPatch) -> None:
-    nodes = make([[6 * BLOCK]] * 2)
+def test_half_overwritten_parity_is_neither_served_nor_built_upon(make_nodes: MakeNodes, monkeypatch: pytest.MonkeyPatch) -> None:
+    nodes = make_nodes([[6 * BLOCK]] * 2)
     overwrite_half(nodes, monkeypatch)
     assert list_held_parity(nodes.shm[0]) == ()
     for step in (1, 2):
         with pytest.raises(StateError, match="has no backup"):
             nodes.read(nodes.source(1), 1, step)
     nodes.parity[0].protect(1, in_place=True)  # as after a restart from that step
-    assert nodes.accepted(1, 1) == nodes.original(1, 1)
+    assert nodes.rebuilt(1, 1) == nodes.original(1, 1)
 
 
-def test_a_restart_from_storage_unmaps_the_parity_of_a_broken_write(make: Make, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_restart_from_storage_unmaps_the_parity_of_a_broken_write(make_nodes: MakeNodes, monkeypatch: pytest.MonkeyPatch) -> None:
     """A mapping keeps the memory of a removed file, and an idle agent seldom collects garbage."""
-    nodes = make([[6 * BLOCK]] * 2)
+    nodes = make_nodes([[6 * BLOCK]] * 2)
     gc.disable()
     try:
         overwrite_half(nodes, monkeypatch)
-        follow(nodes, restored=0, ranks=(1,))
+        restart_first_node(nodes, restored=0, ranks=(1,))
         deadline = time.monotonic() + 20
         while nodes.list_mappings(0) and time.monotonic() < deadline:
             time.sleep(0.01)
@@ -192,9 +193,9 @@ def test_a_restart_from_storage_unmaps_the_parity_of_a_broken_write(make: Make, 
         gc.enable()
 
 
-def test_each_batch_of_rows_is_followed_by_a_pause_of_its_length(make: Make, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_each_batch_of_rows_is_followed_by_a_pause_of_its_length(make_nodes: MakeNodes, monkeypatch: pytest.MonkeyPatch) -> None:
     """Each block takes 1/16 s on this link."""
-    nodes = make([[(3 * BATCH_ROWS - 1) * BLOCK]] * 2)
+    nodes = make_nodes([[(3 * BATCH_ROWS - 1) * BLOCK]] * 2)
     nodes.snapshot(1)
     sent_s, pauses_s, receive = [], [], PeerChannel.receive_into
     monkeypatch.setattr(
@@ -206,22 +207,22 @@ def test_each_batch_of_rows_is_followed_by_a_pause_of_its_length(make: Make, mon
     assert nodes.parity[0].batches == 3
 
 
-def test_new_groups_protect_the_restored_step_again_and_then_reuse_its_old_parity(make: Make) -> None:
-    nodes = make(EVEN)
+def test_new_groups_protect_the_restored_step_again_and_then_reuse_its_old_parity(make_nodes: MakeNodes) -> None:
+    nodes = make_nodes(THREE_EQUAL_NODES)
     nodes.protect(1)
     for generation, ranks, held in ((1, (1, 2), ((1, 2),)), (2, (2, 1), ((1, 2), (2, 1)))):
         parity = ParityWriter(nodes.shm[0], [ParityMember(nodes.ports[rank], (rank,)) for rank in ranks], 3, generation, restored=1)
         parity.protect(1)
         assert list_held_parity(nodes.shm[0]) == (HeldParity(1, 3, held),)
-        assert nodes.accepted(1, 1) == nodes.original(1, 1)
+        assert nodes.rebuilt(1, 1) == nodes.original(1, 1)
     nodes.snapshot(2)
     parity.protect(2)
     assert list_held_parity(nodes.shm[0]) == (HeldParity(1, 3, ((2, 1),)), HeldParity(2, 3, ((2, 1),)))
 
 
 @pytest.mark.slow
-def test_only_rows_that_changed_are_sent_again(make: Make, monkeypatch: pytest.MonkeyPatch) -> None:
-    nodes = make([[12 * BLOCK]] * 4)
+def test_only_rows_that_changed_are_sent_again(make_nodes: MakeNodes, monkeypatch: pytest.MonkeyPatch) -> None:
+    nodes = make_nodes([[12 * BLOCK]] * 4)
     nodes.protect(1)
     nodes.protect(2)
     sent, send = [], PeerChannel.send_file
@@ -230,40 +231,40 @@ def test_only_rows_that_changed_are_sent_again(make: Make, monkeypatch: pytest.M
     assert sum(sent) < 4 * 3.1 * BLOCK  # the first row of each stripe
     nodes.weights[2][7 * BLOCK] += 1
     nodes.protect(4)
-    assert [nodes.accepted(rank, 4) for rank in range(4)] == [nodes.original(rank, 4) for rank in range(4)]
+    assert [nodes.rebuilt(rank, 4) for rank in range(4)] == [nodes.original(rank, 4) for rank in range(4)]
 
 
 @pytest.mark.slow
-def test_a_reused_file_follows_a_state_that_grows_and_shrinks(make: Make) -> None:
-    nodes = make(EVEN)
+def test_a_reused_file_follows_a_state_that_grows_and_shrinks(make_nodes: MakeNodes) -> None:
+    nodes = make_nodes(THREE_EQUAL_NODES)
     for step, blocks in enumerate((4, 4, 9, 9, 1, 1), 1):
         nodes.weights = [np.resize(weights, blocks * BLOCK + step * rank) for rank, weights in enumerate(nodes.weights)]
         nodes.protect(step)
-        assert [nodes.accepted(rank, step) for rank in range(3)] == [nodes.original(rank, step) for rank in range(3)]
+        assert [nodes.rebuilt(rank, step) for rank in range(3)] == [nodes.original(rank, step) for rank in range(3)]
     assert nodes.file(0, 6)[0].stat().st_size < 2 * BLOCK
 
 
-def test_a_flipped_bit_in_a_row_that_never_changes_is_repaired(make: Make) -> None:
-    nodes = make([[3 * BLOCK]] * 2)
+def test_a_flipped_bit_in_a_row_that_never_changes_is_repaired(make_nodes: MakeNodes) -> None:
+    nodes = make_nodes([[3 * BLOCK]] * 2)
     nodes.protect(1)
     flip(nodes.file(0, 1)[0], row_offset(2))
-    assert nodes.accepted(1, 1) is None
+    assert nodes.rebuilt(1, 1) is None
     for step in range(2, 2 * SCRUB + 2):
         nodes.protect(step)
-        if step % 2 and nodes.accepted(1, step):
+        if step % 2 and nodes.rebuilt(1, step):
             return
     pytest.fail("the damage stays")
 
 
 @pytest.mark.parametrize("section", ["header", "arrays", "checksums", "description"])
-def test_a_damaged_slot_gives_no_parity_and_no_wrong_rebuild(make: Make, section: str) -> None:
-    nodes = make(EVEN)
+def test_a_damaged_slot_gives_no_parity_and_no_wrong_rebuild(make_nodes: MakeNodes, section: str) -> None:
+    nodes = make_nodes(THREE_EQUAL_NODES)
     nodes.protect(1)
     right = nodes.original(0, 1)
     _, _, path, header = next(iter_headers(nodes.shm[1], [1]))
     arrays, text = header.own_sections()
     flip(path, {"header": 40, "arrays": arrays.start + BLOCK + 5, "checksums": text.start, "description": text.stop - 1}[section])
-    assert nodes.accepted(0, 1) == (None if section in ("header", "arrays") else right)
+    assert nodes.rebuilt(0, 1) == (None if section in ("header", "arrays") else right)
     holder = 2  # it covers stripe 1 of rank 1
     drop_parity(nodes.shm[holder], lambda _: False)
     with pytest.raises(StateError, match="rank 1 at step 1"):
@@ -273,17 +274,17 @@ def test_a_damaged_slot_gives_no_parity_and_no_wrong_rebuild(make: Make, section
 
 @pytest.mark.parametrize(("section", "survives"), [("head", False), ("rows", False), ("checksums", True), ("description", True)])
 @pytest.mark.parametrize("holder", [1, 2])
-def test_a_flipped_bit_in_parity_is_never_used(make: Make, section: str, survives: bool, holder: int) -> None:
-    nodes = make(EVEN)
+def test_a_flipped_bit_in_parity_is_never_used(make_nodes: MakeNodes, section: str, survives: bool, holder: int) -> None:
+    nodes = make_nodes(THREE_EQUAL_NODES)
     nodes.protect(1)
     path, head = nodes.file(holder, 1)
     description = head.description_range(next(stripe for stripe in head.stripes if stripe.header.rank == 0))
     flip(path, {"head": 16, "rows": HEAD + BLOCK, "checksums": head.checksum_range.start, "description": description.start}[section])
-    assert nodes.accepted(0, 1) == (nodes.original(0, 1) if survives else None)
+    assert nodes.rebuilt(0, 1) == (nodes.original(0, 1) if survives else None)
 
 
-def test_a_slot_that_is_overwritten_during_the_transfer_gives_no_parity(make: Make, monkeypatch: pytest.MonkeyPatch) -> None:
-    nodes = make([[3 * BLOCK]] * 2)
+def test_a_slot_that_is_overwritten_during_the_transfer_gives_no_parity(make_nodes: MakeNodes, monkeypatch: pytest.MonkeyPatch) -> None:
+    nodes = make_nodes([[3 * BLOCK]] * 2)
     nodes.snapshot(1)
     send = PeerChannel.send_file
 
@@ -299,8 +300,8 @@ def test_a_slot_that_is_overwritten_during_the_transfer_gives_no_parity(make: Ma
     assert list_held_parity(nodes.shm[0]) == ()
 
 
-def test_parity_takes_no_memory_that_is_not_free(make: Make, monkeypatch: pytest.MonkeyPatch) -> None:
-    nodes = make(EVEN)
+def test_parity_takes_no_memory_that_is_not_free(make_nodes: MakeNodes, monkeypatch: pytest.MonkeyPatch) -> None:
+    nodes = make_nodes(THREE_EQUAL_NODES)
     nodes.snapshot(1)
     monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=2**20))
     with pytest.raises(OSError, match=r"needs 2 MiB more for a rank, but only 1 MiB are free\. Enlarge shared memory"):
@@ -318,7 +319,7 @@ def test_an_interrupt_does_not_wait_for_a_silent_node(tmp_path: Path) -> None:
                 call.result(20)
 
 
-def follow(nodes: Nodes, restored: int, ranks: Sequence[int] = (1, 2)) -> None:
+def restart_first_node(nodes: Nodes, restored: int, ranks: Sequence[int] = (1, 2)) -> None:
     """Begin the next generation on the first node."""
     parity = ParityWriter(nodes.shm[0], [ParityMember(nodes.ports[rank], (rank,)) for rank in ranks], len(ranks) + 1, 1, restored)
     parity.take_over(nodes.parity[0], restored)
@@ -326,32 +327,38 @@ def follow(nodes: Nodes, restored: int, ranks: Sequence[int] = (1, 2)) -> None:
 
 
 @pytest.mark.parametrize("is_torn", [False, True])
-def test_a_restart_discards_newer_parity_but_keeps_its_memory(make: Make, is_torn: bool) -> None:
-    nodes = make(EVEN)
+def test_a_restart_discards_newer_parity_but_keeps_its_memory(make_nodes: MakeNodes, is_torn: bool) -> None:
+    nodes = make_nodes(THREE_EQUAL_NODES)
     nodes.protect(1)
     nodes.protect(2)
     if is_torn:
         flip(nodes.file(0, 2)[0], 0)
 
     mapped = nodes.list_mappings(0)
-    follow(nodes, restored=1)
+    restart_first_node(nodes, restored=1)
     assert [held.step for held in list_held_parity(nodes.shm[0])] == [1]
-    assert nodes.accepted(1, 1) == nodes.original(1, 1)
+    assert nodes.rebuilt(1, 1) == nodes.original(1, 1)
     nodes.protect(3)
-    assert nodes.accepted(1, 3) == nodes.original(1, 3)
+    assert nodes.rebuilt(1, 3) == nodes.original(1, 3)
     assert (len(mapped), nodes.list_mappings(0)) == (2, mapped)
 
 
-@pytest.mark.parametrize(("restored", "ranks", "files"), [(0, (1, 2), 0), (1, (1,), 1), (1, (), 1)], ids=["storage", "smaller", "alone"])
-def test_other_restarts_free_the_parity_that_they_discard(make: Make, restored: int, ranks: tuple[int, ...], files: int) -> None:
-    nodes = make(EVEN)
+@pytest.mark.parametrize(
+    ("restored", "ranks", "files"),
+    [(0, (1, 2), 0), (1, (1,), 1), (1, (), 1)],
+    ids=["a restart from storage", "a smaller group", "a single node"],
+)
+def test_a_restart_from_storage_or_with_fewer_nodes_frees_the_discarded_parity(
+    make_nodes: MakeNodes, restored: int, ranks: tuple[int, ...], files: int
+) -> None:
+    nodes = make_nodes(THREE_EQUAL_NODES)
     nodes.protect(1)
-    follow(nodes, restored, ranks)
+    restart_first_node(nodes, restored, ranks)
     assert len(list(nodes.shm[0].glob("parity*"))) == files
 
 
-def test_a_file_that_an_old_thread_may_still_write_is_not_reused(make: Make) -> None:
-    nodes = make(EVEN)
+def test_a_file_that_an_old_thread_may_still_write_is_not_reused(make_nodes: MakeNodes) -> None:
+    nodes = make_nodes(THREE_EQUAL_NODES)
     nodes.protect(1)
     nodes.protect(2)
     nodes.snapshot(3)
@@ -359,5 +366,5 @@ def test_a_file_that_an_old_thread_may_still_write_is_not_reused(make: Make) -> 
         call = start_thread(nodes.parity[0].protect, 3)
         while len(list_held_parity(nodes.shm[0])) == 2 and not call.done():
             time.sleep(0.001)
-        follow(nodes, restored=2)
+        restart_first_node(nodes, restored=2)
     assert list(nodes.shm[0].glob("parity*")) == [nodes.file(0, 2)[0]]

@@ -39,7 +39,7 @@ from workers.replication.peer_port import PeerChannel
 from workers.replication.resize_shares import PieceRelay
 from workers.replication.sources import convert_slots_to_copies
 
-WHOLE = np.arange(24 * 65536, dtype=np.int32).reshape(24, -1)  # 6 MiB
+FULL_TENSOR = np.arange(24 * 65536, dtype=np.int32).reshape(24, -1)  # 6 MiB
 SLACK = 50_000  # bytes of descriptions and headers
 RESUMES = """
 import numpy as np
@@ -50,12 +50,12 @@ assert keepstep.start().restore(state={"w": np.zeros(9)}, elastic=True).state["w
 
 def train(nodes: list[Node], count: int) -> None:
     """Take snapshots of step 5 on ``count`` nodes."""
-    rows = len(WHOLE) // (count * PER_NODE)
+    rows = len(FULL_TENSOR) // (count * PER_NODE)
     for node in nodes[:count]:
         node.adopt(spec(count, processes_per_node=PER_NODE))
         node.train_from(0)
         for rank, writer in zip(node.ranks, node.writers, strict=True):
-            shard = make_sharded_node(WHOLE.shape, ["S(0)"], (rank * rows, 0), WHOLE[rank * rows : (rank + 1) * rows])
+            shard = make_sharded_node(FULL_TENSOR.shape, ["S(0)"], (rank * rows, 0), FULL_TENSOR[rank * rows : (rank + 1) * rows])
             writer.write(5, {"a": np.arange(3), "b": np.arange(4)}, RankLocalState({"w": shard}, elastic=True).tree(), pin=False)
 
 
@@ -78,11 +78,11 @@ def parts_of(node: Node, folder: str, rank: int, world_size: int) -> Any:
 
 
 def check_shard(node: Node, folder: str, rank: int, world_size: int) -> None:
-    rows = len(WHOLE) // world_size
-    wanted, shards = ShardBox((rank * rows, 0), (rows, WHOLE.shape[1])), parts_of(node, folder, rank, world_size)["w"]
+    rows = len(FULL_TENSOR) // world_size
+    wanted, shards = ShardBox((rank * rows, 0), (rows, FULL_TENSOR.shape[1])), parts_of(node, folder, rank, world_size)["w"]
     with ReadBatch() as reads:
         shard = read_box(reads, shards, wanted, np.zeros(wanted.shape, np.int32))
-    assert np.array_equal(shard, WHOLE[rank * rows : (rank + 1) * rows])
+    assert np.array_equal(shard, FULL_TENSOR[rank * rows : (rank + 1) * rows])
 
 
 @contextlib.contextmanager
@@ -111,12 +111,12 @@ def test_nodes_and_ranks_take_about_their_share(
     shm: Path, tmp_path: Path, received: list[int], source: str, before: int, after: int
 ) -> None:
     saved_by, world_size, folder = before * PER_NODE, after * PER_NODE, "copies-5" if source == "memory" else "staged"
-    most = WHOLE.nbytes // saved_by * -(-saved_by // after) + SLACK  # of a node
+    most = FULL_TENSOR.nbytes // saved_by * -(-saved_by // after) + SLACK  # of a node
     with connected(shm, max(before, after)) as nodes:
         train(nodes, before)
         if source == "memory":
             resize(nodes, before, after)
-            assert sum(received) < WHOLE.nbytes * abs(before - after) // before + SLACK
+            assert sum(received) < FULL_TENSOR.nbytes * abs(before - after) // before + SLACK
         else:
             shares = [write_share(node.shm, str(tmp_path), 5, 1, 0, node.index, before, list(node.ranks)) for node in nodes[:before]]
             url = commit_checkpoint(str(tmp_path), "job", 1, 0, 5, saved_by, shares, 0.0, 1.0).url
@@ -132,7 +132,7 @@ def test_nodes_and_ranks_take_about_their_share(
                 assert sum(file.stat().st_size for file in (node.shm / folder).iterdir()) < most + 200_000  # slots have room to grow
                 received.clear()
                 check_shard(node, folder, rank, world_size)
-                assert sum(received) < WHOLE.nbytes // world_size + SLACK
+                assert sum(received) < FULL_TENSOR.nbytes // world_size + SLACK
 
 
 @pytest.mark.parametrize("fault", ["a block does not match its checksum", "the copy of rank 2 is gone", "cannot be reached"])

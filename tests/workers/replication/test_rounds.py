@@ -58,7 +58,7 @@ class Job:
     async def until(self, holds: Callable[[], object]) -> None:
         await self.group.until(holds, look=False)
 
-    async def shows(self, in_memory: int, on_peers: int) -> None:
+    async def wait_for_safe_steps(self, in_memory: int, on_peers: int) -> None:
         await self.until(lambda: {agent.status().ranks[0].safe for agent in self.agents} == {SafeSteps(self.step, in_memory, on_peers)})
 
     async def train_until_safe(self, protected: bool = True) -> None:
@@ -67,9 +67,9 @@ class Job:
         await self.until(lambda: all((each.verdict() or RoundVerdict()).next > self.step for each in files))
         await self.train((files[0].verdict() or RoundVerdict()).next - self.step)
         await self.until(lambda: all((each.verdict() or RoundVerdict()).safe == self.step for each in files))
-        await self.shows(self.step, self.step if protected else 0)
+        await self.wait_for_safe_steps(self.step, self.step if protected else 0)
 
-    def held(self) -> list[set[int]]:
+    def snapshot_steps(self) -> list[set[int]]:
         return [
             {h.step for h in list_snapshots(agent.context.shm, agent.context.training_ranks, verify=True) if h.valid}
             for agent in self.agents
@@ -96,7 +96,7 @@ def test_every_step_becomes_safe_and_training_never_waits_for_a_stalled_peer(tmp
     async def test(job: Job) -> None:
         (tmp_path / "hold-2").touch()
         (tmp_path / "1").touch()
-        await job.until(lambda: job.held() == [{1}, {1}, set()])
+        await job.until(lambda: job.snapshot_steps() == [{1}, {1}, set()])
         (tmp_path / "hold-2").unlink()
         await job.train()
         await job.until(lambda: all(RoundFiles(agent.context.shm).verdict() for agent in job.agents))
@@ -110,10 +110,10 @@ def test_every_step_becomes_safe_and_training_never_waits_for_a_stalled_peer(tmp
         assert stalled is not None
         with stalled._protecting:
             await job.train(20)
-            await job.shows(safe + 1, safe)
-            assert job.held() == [{safe, safe + 1}] * 3
+            await job.wait_for_safe_steps(safe + 1, safe)
+            assert job.snapshot_steps() == [{safe, safe + 1}] * 3
             assert all(safe in {held.step for held in list_held_parity(agent.context.shm)} for agent in job.agents)
-        await job.shows(safe + 1, safe + 1)
+        await job.wait_for_safe_steps(safe + 1, safe + 1)
         await job.train_until_safe()
 
         await job.group.launch(RestoreOrder(Source.MEMORY, job.step))
@@ -131,7 +131,7 @@ def test_every_step_becomes_safe_and_training_never_waits_for_a_stalled_peer(tmp
         safe = job.step
         job.agents[2].snapshots.redundancy.end()
         await job.train(5)
-        assert all(safe in steps for steps in job.held())
+        assert all(safe in steps for steps in job.snapshot_steps())
 
     run(tmp_path, [SMALL, SMALL, LARGE], test)
 
@@ -166,7 +166,7 @@ def test_a_damaged_snapshot_does_not_hide_a_later_loss_of_parity(tmp_path: Path,
         assert verifier is not None
         with verifier._protecting:
             await job.train()
-            await job.shows(job.step, job.step - 1)
+            await job.wait_for_safe_steps(job.step, job.step - 1)
             flip_in_slot(job.agents[0].context.shm, 0, job.step, SectionKind.OWN, 0)
         await job.until(job.warnings)
         await job.train_until_safe()
@@ -190,8 +190,8 @@ def test_no_step_is_reported_on_peers_while_the_only_parity_is_overwritten(tmp_p
             await job.train_until_safe()
         with job.agents[0].snapshots._parity._reserving, job.agents[1].snapshots._parity._reserving:
             await job.train()
-            await job.shows(job.step, 0)
-        await job.shows(job.step, job.step)
+            await job.wait_for_safe_steps(job.step, 0)
+        await job.wait_for_safe_steps(job.step, job.step)
         assert [len(list(agent.context.shm.glob("parity*"))) for agent in job.agents] == [1, 1]
 
     run(tmp_path, [LARGE, LARGE], test)
@@ -204,7 +204,7 @@ def test_parity_travels_over_the_interface_that_the_node_names(tmp_path: Path, m
 
     async def test(job: Job) -> None:
         await job.train()
-        await job.shows(1, 1)
+        await job.wait_for_safe_steps(1, 1)
         assert {agent.status().peer_address.host for agent in job.agents} == {"127.0.0.7"}
 
     run(tmp_path, [SMALL, SMALL], test)

@@ -12,26 +12,26 @@ from workers.system.background import BoundedExecutor, run_in_thread
 
 
 @pytest.fixture
-def answer() -> Iterator[threading.Event]:
-    """What hangs in it goes on when it is set."""
+def unblock() -> Iterator[threading.Event]:
+    """Calls that wait for this event hang until the test sets it."""
     event = threading.Event()
     yield event
     event.set()
 
 
-def test_a_call_that_hangs_keeps_its_place_until_it_returns(answer: threading.Event) -> None:
+def test_a_call_that_hangs_keeps_its_place_until_it_returns(unblock: threading.Event) -> None:
     calls = BoundedExecutor(1)
     with pytest.raises(TimeoutError, match=r"^no answer within 0\.01 s$"):
-        calls.wait(answer.wait, limit_s=0.01)
+        calls.wait(unblock.wait, limit_s=0.01)
     with pytest.raises(TimeoutError, match="calls of this kind are already running"):
         calls.wait(int)
-    answer.set()
+    unblock.set()
     assert calls.begin(int, "5", wait_s=60).result() == 5
 
 
-async def test_calls_that_the_loop_gave_up_are_known_until_they_return(answer: threading.Event, caplog: pytest.LogCaptureFixture) -> None:
+async def test_calls_that_the_loop_gave_up_are_known_until_they_return(unblock: threading.Event, caplog: pytest.LogCaptureFixture) -> None:
     def fail() -> None:
-        answer.wait()
+        unblock.wait()
         raise OSError("too late")
 
     calls = BoundedExecutor()
@@ -41,18 +41,18 @@ async def test_calls_that_the_loop_gave_up_are_known_until_they_return(answer: t
     with pytest.raises(TimeoutError):
         await asyncio.wait_for(calls.wait_for_hanging_calls(), 0.01)
     assert await calls.make(int, "5", limit_s=60) == 5
-    answer.set()
+    unblock.set()
     await calls.wait_for_hanging_calls()
     assert not calls.has_hanging_calls
     assert not caplog.records
 
 
-def test_a_loop_ends_while_a_call_hangs(answer: threading.Event, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_loop_ends_while_a_call_hangs(unblock: threading.Event, caplog: pytest.LogCaptureFixture) -> None:
     before = set(threading.enumerate())
     with pytest.raises(TimeoutError):
-        asyncio.run(run_in_thread(answer.wait, limit_s=0.01))
+        asyncio.run(run_in_thread(unblock.wait, limit_s=0.01))
     (hangs,) = set(threading.enumerate()) - before
-    answer.set()
+    unblock.set()
     hangs.join(60)
     assert not hangs.is_alive()
     assert not caplog.records

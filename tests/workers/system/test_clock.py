@@ -21,7 +21,7 @@ def test_a_wall_clock_that_is_set_moves_nothing(monkeypatch: pytest.MonkeyPatch,
     assert abs(clock.now() - wall()) < 1
 
 
-def test_a_successor_is_never_behind(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_new_clock_is_never_behind_a_time_that_it_has_received(monkeypatch: pytest.MonkeyPatch) -> None:
     first = SteadyClock()
     wall = time.time
     monkeypatch.setattr(time, "time", lambda: wall() - 3600)
@@ -35,5 +35,5 @@ def test_a_successor_is_never_behind(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_only_a_call_that_is_much_too_late_counts_as_a_stall(monkeypatch: pytest.MonkeyPatch) -> None:
     times = iter([0.0, 0.5, 0.6, 1.5, 11.5, 12.0])
     monkeypatch.setattr(clock, "seconds_since_boot", lambda: next(times))
-    attention = StallDetector(0.5)
-    assert [attention.missed_s() for _ in range(5)] == [0, 0, 0, 9.5, 0]
+    detector = StallDetector(0.5)
+    assert [detector.missed_s() for _ in range(5)] == [0, 0, 0, 9.5, 0]

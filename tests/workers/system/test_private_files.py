@@ -82,7 +82,7 @@ def test_a_file_in_the_way_of_a_folder_is_an_error(open_place: Path) -> None:
         make_storage_folder(open_place / "file")
 
 
-def test_an_open_folder_of_ours_is_closed(open_place: Path) -> None:
+def test_make_private_closes_existing_and_new_folders_to_others(open_place: Path) -> None:
     (open_place / "folder").mkdir(mode=0o777)
     make_private(open_place / "folder")
     make_private(open_place / "new" / "folder")

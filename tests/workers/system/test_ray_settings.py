@@ -25,7 +25,7 @@ print(json.dumps([before, spoiled, seen()]))
 """
 
 
-def test_what_ray_changes_is_undone() -> None:
+def test_oom_score_niceness_and_file_limit_are_reset_to_those_of_the_parent() -> None:
     before, spoiled, after = json.loads(subprocess.run([sys.executable, "-c", SPOILED], capture_output=True, check=True).stdout)
     assert [one != other for one, other in zip(before, spoiled, strict=True)] == [True, True, True]
     if os.geteuid():  # only root may take back a niceness

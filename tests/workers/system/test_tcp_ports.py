@@ -46,7 +46,7 @@ def test_a_block_with_a_port_in_use_is_skipped(monkeypatch: pytest.MonkeyPatch) 
         block.free()
 
 
-def test_a_rank_may_listen_at_all_of_them() -> None:
+def test_a_rank_may_listen_on_every_port_of_its_block() -> None:
     block = PortBlock(HOST)
     servers = [socket.create_server((HOST, block.port + n)) for n in range(BLOCK)]
     for server in servers:

@@ -28,7 +28,7 @@ print(json.dumps([os.getresuid(), os.path.expanduser("~"), env["HOME"], env["NCC
 
 @pytest.mark.slow
 @needs_root
-def test_it_has_no_login_of_root_and_reads_nothing_from_the_jobs_home() -> None:
+def test_a_switched_process_has_no_login_of_root_and_reads_nothing_from_the_jobs_home() -> None:
     logins = dict.fromkeys(("RAY_AUTH_TOKEN", "AWS_SECRET_ACCESS_KEY", "AWS_ACCESS_KEY_ID", "GITHUB_PAT", "FSSPEC_S3_KEY"), "of-root")
     printed = subprocess.check_output([sys.executable, "-c", SWITCHES], env=os.environ | logins | {"NCCL_DEBUG": "INFO"})
     assert json.loads(printed) == [[1, 1, 1], "/nonexistent", "/home/of-the-job", "INFO", [], {}]
@@ -42,13 +42,13 @@ def switch_and_run(code: str) -> list[str]:
 
 @needs_root
 @pytest.mark.parametrize("name", ["environ", "mem"])
-def test_no_link_can_make_it_read_its_own_memory(name: str) -> None:
+def test_a_switched_process_cannot_read_its_own_memory_through_proc(name: str) -> None:
     done = subprocess.run(switch_and_run(f"open('/proc/self/{name}')"), capture_output=True, text=True, check=False)
     assert f"Permission denied: '/proc/self/{name}'" in done.stderr
 
 
 @needs_root
-def test_the_programs_that_it_starts_cannot_reach_the_terminal_of_root() -> None:
+def test_children_of_a_switched_process_cannot_reach_the_terminal_of_root() -> None:
     probe = "test -t 0 && echo input; (: </dev/tty) && echo terminal; echo done"
     in_shell = ["setsid", "--ctty", "sh", "-c", f'{probe}; "$@"; exit', "sh"]
     keyboard, terminal = os.openpty()
@@ -59,7 +59,7 @@ def test_the_programs_that_it_starts_cannot_reach_the_terminal_of_root() -> None
 
 
 @needs_root
-def test_the_programs_that_it_starts_inherit_no_file_of_root() -> None:
+def test_children_of_a_switched_process_inherit_no_file_of_root() -> None:
     with tempfile.TemporaryFile() as log:
         probe = f"test -f /proc/self/fd/{log.fileno()} || echo closed"
         command = switch_and_run(f"subprocess.run({probe!r}, shell=True, close_fds=False)")  # as uvloop starts them
@@ -68,7 +68,7 @@ def test_the_programs_that_it_starts_inherit_no_file_of_root() -> None:
 
 @needs_root
 @pytest.mark.parametrize(("mode", "refused"), [(0o600, False), (0o644, True)])
-def test_it_refuses_a_user_who_can_read_the_file_with_the_token(mode: int, refused: bool) -> None:
+def test_the_switch_refuses_a_user_who_can_read_rays_token_file(mode: int, refused: bool) -> None:
     with tempfile.NamedTemporaryFile(dir="/tmp") as token:
         os.chmod(token.name, mode)
         env = os.environ | {"RAY_AUTH_TOKEN": "", "RAY_AUTH_TOKEN_PATH": token.name}
@@ -106,7 +106,7 @@ def test_a_user_cannot_take_over_the_removal_of_its_files(open_place: Path, monk
 
 @pytest.mark.slow
 @needs_root
-def test_its_aws_library_loads_no_rules_of_the_job(open_place: Path) -> None:
+def test_botocore_in_a_switched_process_ignores_the_data_path_of_the_job(open_place: Path) -> None:
     pytest.importorskip("botocore")
     (open_place / ".aws").mkdir()
     (open_place / ".aws/config").write_text("[default]\ndata_path = /of-the-job\nregion = its-region\n")

@@ -76,7 +76,7 @@ def beside_ranks(folder: Path, check: Callable[[Led, Agent], Awaitable[None]], s
     asyncio.run(run())
 
 
-async def ended(group: Led, pids: list[int]) -> None:
+async def wait_until_ended(group: Led, pids: list[int]) -> None:
     await group.until(lambda: all(read_process_state(pid) in (None, "Z") for pid in pids), look=False)
 
 
@@ -121,21 +121,21 @@ def test_nothing_outlives_a_command_its_client_or_the_job(tmp_path: Path, monkey
     async def check(group: Led, agent: Agent) -> None:
         never_read = Command(agent, "touch", "ran")
         exits, interrupted, left, silent, last = (Command(agent, "sh", "-c", DAEMON + end) for end in ("", *["exec sleep 600"] * 4))
-        await ended(group, await exits.pids())
+        await wait_until_ended(group, await exits.pids())
         pids = await interrupted.pids()
         await group.until(lambda: Path(f"/proc/{pids[1]}/comm").read_text() == "sleep\n", look=False)
         await agent.write_exec(interrupted.token, ExecInput(interrupt=True))
         assert await interrupted.read() == 128 + signal.SIGINT
-        await ended(group, pids)
+        await wait_until_ended(group, pids)
         pids = await left.pids()
         await agent.end_exec(left.token)
-        await ended(group, pids)
+        await wait_until_ended(group, pids)
 
         pids = await silent.pids()
         with monkeypatch.context() as patch:
             patch.setattr(execs, "LEASE_S", 0.01)
             await agent.write_exec(silent.token, ExecInput())
-        await ended(group, pids)
+        await wait_until_ended(group, pids)
         with pytest.raises(ValueError, match="client was silent"):
             await silent.read()
 
@@ -145,7 +145,7 @@ def test_nothing_outlives_a_command_its_client_or_the_job(tmp_path: Path, monkey
         await agent.end_exec(never_read.token)
         assert not (tmp_path / "work" / "ran").exists()
         await agent.apply(1, CloseAgent())
-        await ended(group, pids)
+        await wait_until_ended(group, pids)
 
     beside_ranks(tmp_path, check)
 

@@ -20,13 +20,13 @@ CUDA, HIP, ROCR = "CUDA_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES", "ROCR_VISIBLE_D
     [
         pytest.param({}, CUDA, "0,1,2,3", "", id="a job without GPUs"),
         pytest.param({}, HIP, "", "-1", id="AMD reads an empty list as all"),
-        pytest.param({CUDA: "5,4"}, CUDA, "0,1,2,3", "4,5", id="too many"),
-        pytest.param({CUDA: "5,4"}, CUDA, "1", "5", id="a position"),
+        pytest.param({CUDA: "5,4"}, CUDA, "0,1,2,3", "4,5", id="more GPUs than the job has"),
+        pytest.param({CUDA: "5,4"}, CUDA, "1", "5", id="a position among the job's GPUs"),
         pytest.param({CUDA: "1,2"}, CUDA, "2, 1", "2,1", id="its own by name"),
         pytest.param({CUDA: "5,4"}, CUDA, "GPU-other", "4,5", id="another's UUID"),
-        pytest.param({CUDA: "5,4"}, CUDA, "-1", "", id="none"),
+        pytest.param({CUDA: "5,4"}, CUDA, "-1", "", id="the job hides its GPUs"),
         pytest.param({CUDA: "5,4"}, HIP, "0", "4", id="the other vendor's variable"),
-        pytest.param({CUDA: "5,4"}, "CUDA_DEVICE_ORDER", "FASTEST_FIRST", "PCI_BUS_ID", id="another order"),
+        pytest.param({CUDA: "5,4"}, "CUDA_DEVICE_ORDER", "FASTEST_FIRST", "PCI_BUS_ID", id="another device order"),
         pytest.param({HIP: "0,1"}, ROCR, "2,3", None, id="the layer below HIP"),
         pytest.param({"ONEAPI_DEVICE_SELECTOR": "level_zero:0,1"}, "ONEAPI_DEVICE_SELECTOR", "*:*", "level_zero:0,1", id="Intel"),
     ],
@@ -37,7 +37,7 @@ def test_env_cannot_widen_a_jobs_gpus(node: dict[str, str], name: str, asked: st
 
 
 @pytest.mark.slow
-async def test_nor_can_secrets(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_secrets_cannot_widen_a_jobs_gpus(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(CUDA, "5")
     seen = tmp_path / "seen"
     job = led_spec(tmp_path / "storage", gpus_per_node=1, command=("sh", "-c", f"echo ${CUDA} > {seen}"))

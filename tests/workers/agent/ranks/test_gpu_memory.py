@@ -20,7 +20,7 @@ from workers.agent.ranks import gpu_memory
 from workers.agent.ranks.gpu_memory import gpus_of_job
 from workers.contract.messages import FailureClass
 
-ENDED = 2**22 + 1  # no process has this pid
+DEAD_PID = 2**22 + 1  # no process has this pid
 BY_BUS = {"CUDA_DEVICE_ORDER": "PCI_BUS_ID"}
 NO_STEP = "import time\ntime.sleep(600)\n"
 STEPS = "import time, keepstep\nrun = keepstep.start()\nrun.restore()\nrun.step()\ntime.sleep(600)\n"
@@ -46,7 +46,7 @@ def gpu(library: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path / "1"
 
 
-def use(gpu: Path, used_gb: int, pid: int = 0, its_gb: int = 0) -> None:
+def set_used_memory(gpu: Path, used_gb: int, pid: int = 0, its_gb: int = 0) -> None:
     gpu.with_name("new").write_text(f"{used_gb} {pid} {its_gb}")
     gpu.with_name("new").replace(gpu)
 
@@ -69,12 +69,12 @@ def test_a_restart_waits_for_the_memory_of_ended_ranks_only(gpu: Path) -> None:
     async def restart(group: Led) -> None:
         (agent,) = group.agents
         assert agent.status().ranks[0].node_gpus == ("1",)
-        use(gpu, 73, ENDED, 70)
+        set_used_memory(gpu, 73, DEAD_PID, 70)
         launch = asyncio.create_task(group.launch())
         assert not (await asyncio.wait([launch], timeout=1))[0]
         assert agent.status().generation == 0
-        use(gpu.with_name("0"), 80)  # another job's GPU
-        use(gpu, 23, os.getpid(), 20)  # a program that still runs
+        set_used_memory(gpu.with_name("0"), 80)  # another job's GPU
+        set_used_memory(gpu, 23, os.getpid(), 20)  # a program that still runs
         await launch
         assert (agent.status().generation, list_warnings(group)) == (1, [])
 
@@ -82,15 +82,15 @@ def test_a_restart_waits_for_the_memory_of_ended_ranks_only(gpu: Path) -> None:
 
 
 @pytest.mark.slow
-def test_the_node_is_blamed_if_the_job_cannot_train_beside_what_is_left(gpu: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_node_is_blamed_if_the_job_cannot_train_beside_leaked_memory(gpu: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(gpu_memory, "RELEASE_S", 0)
 
     async def restart(group: Led) -> None:
         (agent,) = group.agents
-        use(gpu, 73, ENDED, 70)
+        set_used_memory(gpu, 73, DEAD_PID, 70)
         await group.launch()
         (note,) = list_warnings(group)
-        assert f"GPU 1 still holds 70.0 GB (process {ENDED})" in note
+        assert f"GPU 1 still holds 70.0 GB (process {DEAD_PID})" in note
         await group.launch()
         status = agent.status()
         assert (status.generation, status.ready, status.problem_kind) == (1, False, FailureClass.INFRASTRUCTURE)
@@ -100,12 +100,12 @@ def test_the_node_is_blamed_if_the_job_cannot_train_beside_what_is_left(gpu: Pat
 
 
 @pytest.mark.slow
-def test_a_job_that_trains_beside_what_is_left_waits_only_once(gpu: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_job_that_trains_beside_leaked_memory_waits_only_once(gpu: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(gpu_memory, "RELEASE_S", 0)
 
     async def restart(group: Led) -> None:
         (agent,) = group.agents
-        use(gpu, 13)
+        set_used_memory(gpu, 13)
         await group.launch()
         await group.until(lambda: group.steps() > 0, look=False)
         await group.launch()
@@ -115,12 +115,12 @@ def test_a_job_that_trains_beside_what_is_left_waits_only_once(gpu: Path, monkey
 
 
 @pytest.mark.slow
-def test_a_script_without_steps_fits_if_it_runs_for_long(gpu: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_long_run_without_steps_proves_that_the_job_fits_beside_leaked_memory(gpu: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(gpu_memory, "RELEASE_S", 0)
     monkeypatch.setattr(gpu_memory, "TRAINED_AFTER_S", 0)
 
     async def restart(group: Led) -> None:
-        use(gpu, 13)
+        set_used_memory(gpu, 13)
         await group.launch()
         await group.launch()
         assert group.agents[0].status().generation == 2
@@ -135,10 +135,10 @@ def test_a_driver_that_hangs_does_not_keep_ranks_from_starting(gpu: Path, monkey
     gpu.unlink()
     os.mkfifo(gpu)
 
-    async def look(group: Led) -> None:
+    async def check_launched(group: Led) -> None:
         assert group.agents[0].status().generation == 0
 
-    after_first_launch(gpu, NO_STEP, look)
+    after_first_launch(gpu, NO_STEP, check_launched)
 
 
 @pytest.mark.parametrize(
@@ -152,6 +152,6 @@ def test_a_driver_that_hangs_does_not_keep_ranks_from_starting(gpu: Path, monkey
         pytest.param(AMD, {"HIP_VISIBLE_DEVICES": "1"}, "1", id="AMD"),
     ],
 )
-def test_which_gpus_belong_to_the_job(vendor: GpuVendor, env: dict[str, str], found: str) -> None:
+def test_only_gpus_that_the_variables_name_unambiguously_belong_to_the_job(vendor: GpuVendor, env: dict[str, str], found: str) -> None:
     reading = {str(index): {"uuid": f"GPU-{name}1"} for index, name in enumerate("abc")}
     assert "".join(gpus_of_job(reading, vendor, env)) == found

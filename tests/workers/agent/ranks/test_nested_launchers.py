@@ -28,7 +28,7 @@ keepstep.start("plain")
 time.sleep(600)
 """
 # Its last process is killed once, after step 3. The restart repeats that step to verify itself.
-COUNTS = """
+SUMS_STEPS_AND_DIES_ONCE = """
 import os, pathlib, sys, time, numpy, keepstep
 assert pathlib.Path("prepared").exists()
 run, total = keepstep.start("plain"), numpy.zeros(1)
@@ -46,7 +46,7 @@ for step in range(first, 6):
     run.step()
 pathlib.Path(f"result-{run.rank}").write_text(f"{first} {total[0]} {os.getenv('ACCELERATE_USE_CPU')} {sys.argv[-1]}\\n")
 """
-AROUND_TOOL = """
+SHELL_AROUND_TOOL = """
 export MASTER_PORT=29511
 if [ "$KEEPSTEP_LOCAL_RANK" = 0 ]; then touch prepared; fi
 {} train.py of-$KEEPSTEP_RANK
@@ -88,10 +88,12 @@ exhaustive = partial(pytest.param, marks=pytest.mark.exhaustive)
         exhaustive("python -m torch.distributed.launch --nproc_per_node 2", 2, ["2 15.0 true of-0"] * 2),
         exhaustive("accelerate launch --num_processes 2", 2, ["2 15.0 true of-0"] * 2),
     ],
-    ids=["the job's size", "more than one rank", "one", "old launch", "accelerate"],
+    ids=["one process per rank", "two processes in one rank", "a single process", "torch.distributed.launch", "accelerate"],
 )
 def test_a_tool_in_a_shell_script_goes_on_after_a_kill(tmp_path: Path, tool: str, ranks: int, expected: list[str]) -> None:
-    results, classes, logs = run_job(tmp_path, COUNTS, command=("bash", "-c", AROUND_TOOL.format(tool)), processes_per_node=ranks)
+    results, classes, logs = run_job(
+        tmp_path, SUMS_STEPS_AND_DIES_ONCE, command=("bash", "-c", SHELL_AROUND_TOOL.format(tool)), processes_per_node=ranks
+    )
     assert (results, classes) == (expected, [FailureClass.INFRASTRUCTURE]), logs
     assert ("gave their launch tools different commands" in logs) == (ranks > 1)
     assert ("--tee and --log-dir have no effect" in logs) == ("torch" in tool and len(expected) == ranks)
@@ -107,7 +109,7 @@ def test_a_tool_in_a_shell_script_goes_on_after_a_kill(tmp_path: Path, tool: str
         exhaustive("torchrun --nproc-per-node 2 --master-port $MASTER_PORT train.py 2", "ddp", 1, ["2.0"] * 2),
         exhaustive("for late in 2 0 1; do MASTER_PORT=9 torchrun --nproc-per-node 2 train.py $late; done", "ddp", 2, ["2.0"] * 6),
     ],
-    ids=["spawn", "spawn as alone", "the job's port", "three launches"],
+    ids=["spawn", "spawn with strategy auto", "the job's port", "three launches"],
 )
 def test_the_processes_of_a_script_meet(tmp_path: Path, command: str, strategy: str, ranks: int, expected: list[str]) -> None:
     fields = {"framework": "pytorch", "strategy": strategy, "processes_per_node": ranks}
@@ -125,7 +127,7 @@ def test_the_processes_of_a_script_meet(tmp_path: Path, command: str, strategy: 
         exhaustive("", "torchrun --nproc-per-node 3 case.py || true", 2, "3 per node, but resources.processes_per_node is 2"),
         exhaustive("", "[ $RANK = 1 ] || torchrun --nproc-per-node 2 case.py", 2, "Run the tool in every rank"),
     ],
-    ids=["twins", "only one would restore", "two tools", "another size", "in one rank only"],
+    ids=["a fork also starts a run", "a fork with another WORLD_SIZE", "two tools at once", "wrong nproc", "a tool in one rank only"],
 )
 def test_what_cannot_run_is_an_error_of_the_user(tmp_path: Path, script: str, command: str, ranks: int, message: str) -> None:
     async def case() -> RankReport:
@@ -139,7 +141,7 @@ def test_what_cannot_run_is_an_error_of_the_user(tmp_path: Path, script: str, co
 
 
 # Each process ends only if the other launch has begun or failed, and the shell hides that failure.
-AT_ONCE = """
+TWO_LAUNCHES_AT_ONCE = """
 launch() { TOOL sh -c "touch $1; until [ -e $2 ]; do sleep 0.05; done"; touch $1 $2; }
 touch results; cd "$(mktemp -d)"
 launch a b & launch b a & wait
@@ -151,7 +153,9 @@ launch a b & launch b a & wait
     ("tool", "ranks"), [("python ~-/train.py", 1), ("python ~-/train.py", 2), exhaustive("torchrun --nproc-per-node 2 --no-python", 2)]
 )
 def test_only_a_single_rank_may_run_two_tools_at_once(tmp_path: Path, tool: str, ranks: int) -> None:
-    _, classes, logs = run_job(tmp_path, LAUNCHES, command=("bash", "-c", AT_ONCE.replace("TOOL", tool)), processes_per_node=ranks)
+    _, classes, logs = run_job(
+        tmp_path, LAUNCHES, command=("bash", "-c", TWO_LAUNCHES_AT_ONCE.replace("TOOL", tool)), processes_per_node=ranks
+    )
     assert set(classes) == ({FailureClass.USER} if ranks > 1 else set()), logs
 
 
@@ -193,7 +197,7 @@ def test_a_trainer_behind_torchrun_resumes_without_framework(tmp_path: Path, ran
     assert ("Set resources.processes_per_node to 2" in logs) == (ranks == 1)
 
 
-ASKS = """
+CHECKS_WHO_MAY_CLAIM = """
 import multiprocessing, subprocess, sys, keepstep
 QUESTION = "from keepstep.protocol.rank_config import read_environment; from keepstep.run.claim import find_other_launcher; "
 QUESTION += "print(find_other_launcher(read_environment()) is None)"
@@ -228,7 +232,7 @@ if __name__ == "__main__":
     ("script", "command", "printed"),
     [
         (HELPERS, None, "trained"),
-        (ASKS, None, "False\nTrue\nFalse\nTrue\n"),
+        (CHECKS_WHO_MAY_CLAIM, None, "False\nTrue\nFalse\nTrue\n"),
         (
             STARTS,
             ("bash", "-c", f"{sys.executable} case.py && {sys.executable} case.py; echo after"),

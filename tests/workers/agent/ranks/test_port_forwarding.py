@@ -91,7 +91,7 @@ async def echo_once(port: int) -> tuple[bytes, str]:
 
 
 @pytest.mark.parametrize("host", ["127.0.0.3", "0.0.0.0", *(pytest.param(host, marks=needs_ipv6) for host in ("::1", "::"))])
-def test_it_finds_a_listener_at_any_address(host: str) -> None:
+def test_a_tunnel_finds_a_listener_at_any_address(host: str) -> None:
     with echo_in_job(host) as (port, _):
         assert asyncio.run(echo_once(port)) == (b"hello", "")
 

@@ -39,14 +39,14 @@ TORCHRUN = {
 }
 
 
-def of_rank(
+def rank_env(
     index: int = 1, local_rank: int = 1, agent_store: bool = True, restore: RestoreOrder = NOTHING, **changes: Any
 ) -> dict[str, str]:
     given = spec(**{"processes_per_node": 2, **changes})
     return rank_environment(given, index, local_rank, order(restore, agent_store=agent_store), "/shm/x", "/saved", None)
 
 
-def of_launcher(base: dict[str, str] | None = None, interface: str | None = None, **changes: Any) -> dict[str, str]:
+def launcher_env(base: dict[str, str] | None = None, interface: str | None = None, **changes: Any) -> dict[str, str]:
     return launcher_environment(base or {}, spec(**changes), "job-x.1.1", interface, "/tmp/x")
 
 
@@ -54,28 +54,30 @@ def of_launcher(base: dict[str, str] | None = None, interface: str | None = None
     ("origin_job", "parent_url", "step", "expected"),
     [
         pytest.param("", None, 30, [], id="start_from.path"),
-        pytest.param("", "/jobs/job-a", 30, [], id="its retry"),
-        pytest.param("", None, 31, None, id="its own later state"),
+        pytest.param("", "/jobs/job-a", 30, [], id="a retry of start_from.path"),
+        pytest.param("", None, 31, None, id="a later step of the job itself"),
         pytest.param("job-a", None, 30, ["/jobs/job-a/work", "/jobs/job-a/saved"], id="start_from.job"),
         pytest.param("job-a", "/jobs/job-a", 30, None, id="retry"),
     ],
 )
-def test_which_files_restored_state_may_name(origin_job: str, parent_url: str | None, step: int, expected: list[str] | None) -> None:
+def test_only_imported_state_gets_a_list_of_source_folders(
+    origin_job: str, parent_url: str | None, step: int, expected: list[str] | None
+) -> None:
     origin = Origin(origin_job, "/jobs/job-a/checkpoints/step-30", 30)
-    restore = read_environment(of_rank(restore=RestoreOrder(Source.MEMORY, step), origin=origin, parent_url=parent_url)).restore
+    restore = read_environment(rank_env(restore=RestoreOrder(Source.MEMORY, step), origin=origin, parent_url=parent_url)).restore
     assert restore is not None
     assert restore.source_folders == expected
 
 
 def test_the_state_of_another_project_counts_as_imported() -> None:
     origin = Origin("job-a", "/jobs/job-a/checkpoints/step-30", 30, is_of_other_project=True)
-    restore = read_environment(of_rank(restore=RestoreOrder(Source.MEMORY, 30), origin=origin)).restore
+    restore = read_environment(rank_env(restore=RestoreOrder(Source.MEMORY, 30), origin=origin)).restore
     assert restore is not None
     assert restore.source_folders == []
 
 
 def test_pytorch_gets_what_torchrun_gives() -> None:
-    env = of_rank()
+    env = rank_env()
     assert {name: env.get(name) for name in TORCHRUN} == TORCHRUN
 
 
@@ -86,28 +88,28 @@ def test_pytorch_gets_what_torchrun_gives() -> None:
         pytest.param({"CUDA_VISIBLE_DEVICES": "4,5"}, 0, "", "-1", id="a job without GPUs on a node that Slurm gave some"),
         pytest.param({"HIP_VISIBLE_DEVICES": "0,1"}, 0, "", "-1", id="a job without GPUs on AMD"),
         pytest.param({"CUDA_VISIBLE_DEVICES": "10,9,8"}, 3, "8,9,10", None, id="what Ray assigned, in a fixed order"),
-        pytest.param({"HIP_VISIBLE_DEVICES": "3,2"}, 2, None, "2,3", id="the same on AMD"),
+        pytest.param({"HIP_VISIBLE_DEVICES": "3,2"}, 2, None, "2,3", id="what Ray assigned on AMD, in a fixed order"),
     ],
 )
 def test_a_job_sees_only_its_own_gpus(node: dict[str, str], gpus: int, cuda: str | None, hip: str | None) -> None:
-    env = of_launcher(node, gpus_per_node=gpus)
+    env = launcher_env(node, gpus_per_node=gpus)
     assert (env.get("CUDA_VISIBLE_DEVICES"), env.get("HIP_VISIBLE_DEVICES")) == (cuda, hip)
     assert listed_gpus(env) == ((cuda or hip) if gpus else "")
 
 
 @pytest.mark.parametrize(("node", "order"), [({}, "PCI_BUS_ID"), ({"CUDA_DEVICE_ORDER": "FASTEST_FIRST"}, "FASTEST_FIRST")])
 def test_cuda_numbers_gpus_as_nvidia_smi_does_unless_the_operator_has_chosen(node: dict[str, str], order: str) -> None:
-    assert of_launcher(node, gpus_per_node=1)["CUDA_DEVICE_ORDER"] == order
+    assert launcher_env(node, gpus_per_node=1)["CUDA_DEVICE_ORDER"] == order
 
 
 def test_accelerate_joins_the_ranks_of_a_job_without_gpus() -> None:
-    jobs = (of_rank(), of_rank(gpus_per_node=2), of_rank(env={"ACCELERATE_USE_CPU": "false"}), of_rank(env={"DS_ACCELERATOR": "cpu"}))
+    jobs = (rank_env(), rank_env(gpus_per_node=2), rank_env(env={"ACCELERATE_USE_CPU": "false"}), rank_env(env={"DS_ACCELERATOR": "cpu"}))
     assert [env.get("ACCELERATE_USE_CPU") for env in jobs] == ["true", None, "false", "false"]
 
 
 def test_a_store_is_only_announced_where_one_is_served() -> None:
     """With the variable but no store behind it, ranks wait forever."""
-    env = of_rank(agent_store=False)
+    env = rank_env(agent_store=False)
     assert "TORCHELASTIC_USE_AGENT_STORE" not in env
     assert env["MASTER_PORT"] == "4000"
 
@@ -124,7 +126,7 @@ def test_a_store_is_only_announced_where_one_is_served() -> None:
 )
 def test_only_a_distributed_job_gets_the_variables_of_torchrun(changes: dict[str, Any], has_rank: bool) -> None:
     """Some scripts take RANK as the sign for more than one process."""
-    env = of_rank(index=0, local_rank=0, agent_store=False, **changes)
+    env = rank_env(index=0, local_rank=0, agent_store=False, **changes)
     for name in ("RANK", "WORLD_SIZE", "LOCAL_RANK", "MASTER_ADDR", "MASTER_PORT", "TORCHELASTIC_RUN_ID", "GROUP_RANK"):
         assert (name in env) is has_rank, name
     assert env["KEEPSTEP_RANK"] == "0"
@@ -134,7 +136,7 @@ def test_tensorflow_workers_get_the_addresses_of_all() -> None:
     given, peers = spec(framework="tensorflow", strategy="multi_worker_mirrored", processes_per_node=2), ("a:1", "a:2", "b:1", "b:2")
     env = rank_environment(given, 1, 0, order(peers=peers), "/shm/x", "/saved", None)
     assert json.loads(env["TF_CONFIG"]) == {"cluster": {"worker": list(peers)}, "task": {"type": "worker", "index": 2}}
-    assert "TF_CONFIG" not in of_rank(framework="tensorflow", strategy="mirrored")
+    assert "TF_CONFIG" not in rank_env(framework="tensorflow", strategy="mirrored")
 
 
 @pytest.mark.parametrize(("strategy", "nodes", "gets"), [("ddp", 1, True), ("auto", 1, False), ("auto", 2, True)])
@@ -145,10 +147,10 @@ def test_a_single_rank_gets_the_variables_of_torchrun_only_with_ddp(strategy: st
 
 
 def test_each_job_and_rank_has_its_own_seed_which_a_retry_keeps() -> None:
-    seed = of_rank()["KEEPSTEP_SEED"]
-    assert of_rank(local_rank=0)["KEEPSTEP_SEED"] != seed
-    assert of_rank(job_id="job-y")["KEEPSTEP_SEED"] != seed
-    assert of_rank(job_id="job-y", first_job_id="job-x")["KEEPSTEP_SEED"] == seed
+    seed = rank_env()["KEEPSTEP_SEED"]
+    assert rank_env(local_rank=0)["KEEPSTEP_SEED"] != seed
+    assert rank_env(job_id="job-y")["KEEPSTEP_SEED"] != seed
+    assert rank_env(job_id="job-y", first_job_id="job-x")["KEEPSTEP_SEED"] == seed
 
 
 def test_a_rank_learns_how_often_its_job_has_failed() -> None:
@@ -158,11 +160,11 @@ def test_a_rank_learns_how_often_its_job_has_failed() -> None:
 
 @pytest.mark.parametrize(("steps", "seconds", "unprotected"), [(None, None, True), ("auto", None, False), (None, 60.0, False)])
 def test_only_a_job_without_checkpoints_may_train_unprotected(steps: Any, seconds: Any, unprotected: bool) -> None:
-    assert read_environment(of_rank(every_steps=steps, every_seconds=seconds)).unprotected is unprotected
+    assert read_environment(rank_env(every_steps=steps, every_seconds=seconds)).unprotected is unprotected
 
 
 def test_user_code_reads_the_environment_back() -> None:
-    read = read_environment(of_rank(restore=RestoreOrder(Source.MEMORY, 40), every_steps=100))
+    read = read_environment(rank_env(restore=RestoreOrder(Source.MEMORY, 40), every_steps=100))
     assert (read.position.rank, read.position.world_size, read.position.local_rank, read.position.local_world_size) == (3, 4, 1, 2)
     assert (read.position.generation, read.framework, read.strategy) == (GENERATION, "pytorch", "ddp")
     assert (str(read.shm), read.every_steps, read.snapshot_every, read.devices) == ("/shm/x", 100, None, None)
@@ -183,7 +185,7 @@ def test_the_node_is_inherited_but_not_rays_and_our_own_variables() -> None:
         "PYTHONBREAKPOINT": "ray.util.rpdb.set_trace",
         "OMP_NUM_THREADS": "1",
     }
-    env = of_launcher(base, cpus_per_node=8)
+    env = launcher_env(base, cpus_per_node=8)
     assert (env["PATH"].endswith(":/bin"), env["LD_LIBRARY_PATH"]) == (True, "/lib")
     assert not [name for name in env if name.startswith("RAY_")]
     assert "secret" not in env.values()
@@ -192,16 +194,16 @@ def test_the_node_is_inherited_but_not_rays_and_our_own_variables() -> None:
 
 
 def test_the_mark_of_the_cluster_is_passed_on() -> None:
-    assert of_launcher({"KEEPSTEP_CLUSTER": "c1"})["KEEPSTEP_CLUSTER"] == "c1"
+    assert launcher_env({"KEEPSTEP_CLUSTER": "c1"})["KEEPSTEP_CLUSTER"] == "c1"
 
 
 @pytest.mark.parametrize(("cpus", "processes", "threads"), [(8, 2, "4"), (1, 1, "1"), (0.5, 1, "1"), (1, 4, "1"), (7, 2, "3")])
 def test_threads_share_the_cores(cpus: float, processes: int, threads: str) -> None:
-    assert of_launcher(cpus_per_node=cpus, processes_per_node=processes)["OMP_NUM_THREADS"] == threads
+    assert launcher_env(cpus_per_node=cpus, processes_per_node=processes)["OMP_NUM_THREADS"] == threads
 
 
 def test_the_users_environment_wins_where_it_may() -> None:
-    wish = {
+    user_env = {
         "OMP_NUM_THREADS": "7",
         "PYTHONUNBUFFERED": "",
         "TF_CPP_MIN_LOG_LEVEL": "0",
@@ -210,20 +212,20 @@ def test_the_users_environment_wins_where_it_may() -> None:
         "TMPDIR": "/large",
         "A": "b",
     }
-    env = of_launcher({"PATH": "/bin"}, interface="lo", env=wish)
-    assert {name: env[name] for name in wish} == wish
+    env = launcher_env({"PATH": "/bin"}, interface="lo", env=user_env)
+    assert {name: env[name] for name in user_env} == user_env
 
 
 def test_the_users_environment_cannot_take_a_process_out_of_its_group() -> None:
-    env = of_launcher(env={"KEEPSTEP_GROUP": "job-y.1.0", "KEEPSTEP_JOB_ID": "job-y", "KEEPSTEP_ATTEMPT": "9"})
+    env = launcher_env(env={"KEEPSTEP_GROUP": "job-y.1.0", "KEEPSTEP_JOB_ID": "job-y", "KEEPSTEP_ATTEMPT": "9"})
     assert (env["KEEPSTEP_GROUP"], env["KEEPSTEP_JOB_ID"], env["KEEPSTEP_ATTEMPT"]) == ("job-x.1.1", "job-x", "1")
 
 
 def test_ranks_speak_over_the_interface_of_their_node() -> None:
     names = ("GLOO_SOCKET_IFNAME", "NCCL_SOCKET_IFNAME")
-    assert [of_launcher(interface="eth1")[name] for name in names] == ["eth1", "=eth1"]
-    assert [of_launcher(interface=None).get(name) for name in names] == [None, None]
-    assert [of_launcher({"NCCL_SOCKET_IFNAME": "ib"}, "lo", env={names[0]: "eth9"})[name] for name in names] == ["eth9", "ib"]
+    assert [launcher_env(interface="eth1")[name] for name in names] == ["eth1", "=eth1"]
+    assert [launcher_env(interface=None).get(name) for name in names] == [None, None]
+    assert [launcher_env({"NCCL_SOCKET_IFNAME": "ib"}, "lo", env={names[0]: "eth9"})[name] for name in names] == ["eth9", "ib"]
 
 
 def test_an_interface_is_found_by_the_address_that_it_carries() -> None:
@@ -238,11 +240,11 @@ def test_an_interface_is_found_by_the_address_that_it_carries() -> None:
 
 def test_programs_of_the_interpreters_environment_are_found() -> None:
     own = os.path.dirname(sys.executable)
-    assert of_launcher({"PATH": "/usr/bin:/bin"})["PATH"] == f"{own}:/usr/bin:/bin"
-    assert of_launcher({"PATH": f"/usr/bin:{own}"})["PATH"] == f"/usr/bin:{own}"
-    assert of_launcher({"PATH": "/usr/bin"}, env={"PATH": "/mine"})["PATH"] == "/mine"
+    assert launcher_env({"PATH": "/usr/bin:/bin"})["PATH"] == f"{own}:/usr/bin:/bin"
+    assert launcher_env({"PATH": f"/usr/bin:{own}"})["PATH"] == f"/usr/bin:{own}"
+    assert launcher_env({"PATH": "/usr/bin"}, env={"PATH": "/mine"})["PATH"] == "/mine"
 
 
 @pytest.mark.parametrize(("storage", "gpus", "cached"), [("/shared", 2, True), ("s3://bucket", 0, True), ("s3://bucket", 2, False)])
 def test_gpu_nodes_get_a_compilation_cache_only_if_they_share_it(storage: str, gpus: int, cached: bool) -> None:
-    assert ("KEEPSTEP_CACHE_DIR" in of_rank(storage_url=storage, gpus_per_node=gpus)) == cached
+    assert ("KEEPSTEP_CACHE_DIR" in rank_env(storage_url=storage, gpus_per_node=gpus)) == cached

@@ -24,7 +24,7 @@ def time_to_import_torch(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("workers.agent.ranks.launcher_client.OPEN_TIMEOUT_S", 120.0)
 
 
-def listener(one: Ranked, port: int) -> int:
+def find_listener_pid(one: Ranked, port: int) -> int:
     """The process below the launcher that listens there."""
     assert one.launcher.pid is not None
     found = [pid for pid in list_descendants(one.launcher.pid) for each in psutil.Process(pid).net_connections() if each.laddr.port == port]
@@ -49,7 +49,7 @@ async def test_a_store_that_ends_before_the_ranks_met_ends_them(tmp_path: Path, 
     async with ranked(tmp_path, "import time; time.sleep(600)") as one:
         await one.ranks.stop(0)
         port = await one.launcher.stores.open(1, "127.0.0.1")
-        pid = listener(one, port)
+        pid = find_listener_pid(one, port)
         if when == "before the launch":
             await kill_store(one, pid)
         one.ranks.launch(LaunchOrder(1, RestoreOrder(Source.NONE, 0), 1, "127.0.0.1", port, True), None)
@@ -79,7 +79,7 @@ async def test_ranks_that_have_met_go_on_without_the_store(tmp_path: Path) -> No
     async with ranked(tmp_path, STEPS) as one:
         await one.ranks.stop(0)
         port = await one.launcher.stores.open(1, "127.0.0.1")
-        pid = listener(one, port)
+        pid = find_listener_pid(one, port)
         one.ranks.launch(LaunchOrder(1, RestoreOrder(Source.NONE, 0), 1, "127.0.0.1", port, True), None)
         await one.until(lambda: steps(one) >= 2)
         await kill_store(one, pid)

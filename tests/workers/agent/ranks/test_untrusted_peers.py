@@ -45,7 +45,7 @@ sys.stdin.read()
 
 
 @contextmanager
-def connected(host: str, port: int, *before: str) -> Iterator[None]:
+def connected_as_nobody(host: str, port: int, *before: str) -> Iterator[None]:
     command = [*before, sys.executable, "-S", "-c", CONNECTS, host, str(port)]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
         assert process.stdout is not None
@@ -53,8 +53,8 @@ def connected(host: str, port: int, *before: str) -> Iterator[None]:
         yield
 
 
-def who(shm: Path, line: socket.socket) -> str | None:
-    return describe_untrusted_peer(shm, to_endpoint(line.getsockname()), to_endpoint(line.getpeername()))
+def describe_if_untrusted(shm: Path, connection: socket.socket) -> str | None:
+    return describe_untrusted_peer(shm, to_endpoint(connection.getsockname()), to_endpoint(connection.getpeername()))
 
 
 @pytest.mark.parametrize("sock_diag", [True, False], ids=["netlink", "tables in /proc"])
@@ -71,12 +71,12 @@ def test_a_connection_of_another_user_is_recognized(
         listener.listen()
         port = listener.getsockname()[1]
         with socket.create_connection((host, port)), listener.accept()[0] as ours:
-            assert who(tmp_path, ours) is None
-        with connected(host, port):
+            assert describe_if_untrusted(tmp_path, ours) is None
+        with connected_as_nobody(host, port):
             theirs = listener.accept()[0]
-            assert who(tmp_path, theirs) == f"user {NOBODY} of this machine"
+            assert describe_if_untrusted(tmp_path, theirs) == f"user {NOBODY} of this machine"
         with theirs:
-            assert who(tmp_path, theirs) == ""  # the kernel shows a closed socket as root's
+            assert describe_if_untrusted(tmp_path, theirs) == ""  # the kernel shows a closed socket as root's
 
 
 @pytest.fixture
@@ -96,13 +96,17 @@ def other_machine() -> Iterator[tuple[str, str, tuple[str, ...]]]:
 @pytest.mark.slow
 def test_only_the_machines_of_the_job_may_connect(tmp_path: Path, other_machine: tuple[str, str, tuple[str, ...]]) -> None:
     ours, theirs, there = other_machine
-    with socket.create_server((ours, 0)) as listener, connected(ours, listener.getsockname()[1], *there), listener.accept()[0] as line:
+    with (
+        socket.create_server((ours, 0)) as listener,
+        connected_as_nobody(ours, listener.getsockname()[1], *there),
+        listener.accept()[0] as connection,
+    ):
         set_trusted_peers(tmp_path, [f"{theirs}0", "10.9.9.9"], "no network,192.168.0.0/16")
-        assert who(tmp_path, line) == f"the address {theirs}, which is not a node of the job,"
+        assert describe_if_untrusted(tmp_path, connection) == f"the address {theirs}, which is not a node of the job,"
         set_trusted_peers(tmp_path, ["10.9.9.9", theirs], "")
-        assert who(tmp_path, line) is None
+        assert describe_if_untrusted(tmp_path, connection) is None
         set_trusted_peers(tmp_path, [], "192.168.0.0/16, 10.213.0.0/16")
-        assert who(tmp_path, line) is None
+        assert describe_if_untrusted(tmp_path, connection) is None
 
 
 def test_a_trusted_network_admits_no_local_socket_that_hides_behind_a_device(tmp_path: Path) -> None:
@@ -111,8 +115,8 @@ def test_a_trusted_network_admits_no_local_socket_that_hides_behind_a_device(tmp
         hidden.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, b"lo")
         os.fchown(hidden.fileno(), NOBODY, NOBODY)
         hidden.connect(listener.getsockname())
-        with listener.accept()[0] as line:
-            assert who(tmp_path, line)
+        with listener.accept()[0] as connection:
+            assert describe_if_untrusted(tmp_path, connection)
 
 
 def test_a_reset_connection_is_distinguished_from_ours_on_the_same_port(tmp_path: Path) -> None:
@@ -136,7 +140,7 @@ def test_an_untrusted_peer_at_a_port_without_a_gate_is_reported(tmp_path: Path) 
         with socket.create_connection(("127.0.0.1", port)), listener.accept()[0]:
             report_untrusted_peers_at(tmp_path, {port: 3})
             assert read_notes(tmp_path, ()) == {}
-        with connected("127.0.0.1", port), listener.accept()[0]:
+        with connected_as_nobody("127.0.0.1", port), listener.accept()[0]:
             report_untrusted_peers_at(tmp_path, {port: 3})
     ((rank, reason, text),) = read_notes(tmp_path, ()).values()
     assert (rank, reason, text.startswith(f"user {NOBODY} of this machine connected")) == (3, "StrangerConnected", True)
@@ -225,7 +229,7 @@ def test_another_user_at_the_port_of_gloo_is_cut_off_before_the_script_gets_its_
             restart(one, await next_store(one))
             port = await one.until(lambda: gloo_port(one))
             assert port is not None
-            with connected("127.0.0.1", port):
+            with connected_as_nobody("127.0.0.1", port):
                 (one.work / "go").touch()
                 await one.until(lambda: all("weights 42.0" in log(one, rank) for rank in (0, 1)))
                 theirs = [each for each in tcp_sockets.iter_tcp_sockets() if each.user == NOBODY and each.remote[1] == port]

@@ -66,7 +66,7 @@ URGENT: dict[str, Callable[[StatusPage, NodeFiles], object]] = {
 
 
 @pytest.mark.parametrize("change", URGENT)
-def test_the_next_look_finds_what_is_urgent(tmp_path: Path, page: StatusPage, change: str) -> None:
+def test_an_urgent_change_shows_at_the_next_read_of_the_status_page(tmp_path: Path, page: StatusPage, change: str) -> None:
     page.attach()
     train(page, 1)
     rank = watch(tmp_path)

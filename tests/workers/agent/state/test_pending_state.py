@@ -40,7 +40,7 @@ def _all_snapshots_are_large(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(node_snapshots, "SMALL_SNAPSHOT_BYTES", 0)
 
 
-def steps(agent: Agent) -> list[int]:
+def snapshot_steps(agent: Agent) -> list[int]:
     return sorted(held.step for held in list_snapshots(agent.context.shm, [0], verify=False))
 
 
@@ -48,14 +48,14 @@ async def test_ranks_wait_and_all_snapshots_stay_until_every_node_has_the_state(
     async with led(led_spec(tmp_path), SCRIPT) as group:
         (agent,) = group.agents
         await group.launch()
-        await group.until(lambda: steps(agent) == [2, 3], look=False)
+        await group.until(lambda: snapshot_steps(agent) == [2, 3], look=False)
         await group.launch(RestoreOrder(Source.MEMORY, 2, pending=True))
         assert [held.verified for held in agent.status().own_snapshots] == [False, False]
         await group.call(FetchParts(1, (FetchPlan(0, (), ()),)))
         await group.until(lambda: agent.status().fetch.done and agent.status().ranks[0].phase is RankPhase.RESTORE, look=False)
         await group.call(AllowRestore(0))  # a late order
         await asyncio.sleep(0.2)
-        assert (agent.status().ranks[0].restored_at, steps(agent)) == (None, [2, 3])
+        assert (agent.status().ranks[0].restored_at, snapshot_steps(agent)) == (None, [2, 3])
         await group.call(AllowRestore(1))
         await group.until(lambda: group.steps() == 4, look=False)
         assert agent.status().ranks[0].restored == 2
@@ -65,7 +65,7 @@ async def test_a_damaged_step_costs_more_launches_but_no_budget(tmp_path: Path, 
     from tests.workers.local_group import coordinated  # it imports Ray
 
     async with coordinated(led_spec(tmp_path, verification="skip"), monkeypatch, SCRIPT) as group:
-        await group.until(lambda: group.coordinator.group.progress.best_step == 3 and steps(group.actors[0].agent) == [2, 3])
+        await group.until(lambda: group.coordinator.group.progress.best_step == 3 and snapshot_steps(group.actors[0].agent) == [2, 3])
         agent = group.actors[0].agent
         ((path, header),) = [(path, header) for *_, path, header in iter_headers(agent.context.shm, [0]) if header.step == 3]
         flip(path, header.own_sections()[0].stop - 100)
