@@ -25,7 +25,7 @@ PROMISES = {
         "api/pages/test_login.py::test_a_session_permits_changes_only_from_our_own_pages",
         "api/pages/test_login.py::test_no_other_site_may_frame_or_read_an_answer",
         "orchestrator/jobs/loop/test_operator_suspension.py::test_only_an_operator_resumes",
-        "orchestrator/jobs/loop/test_operator_suspension.py::test_a_retry_is_no_way_around",
+        "orchestrator/jobs/loop/test_operator_suspension.py::test_an_owner_cannot_evade_the_suspension_by_cancel_and_retry",
     ],
     "A project, from other projects": [
         "api/security/test_matrix.py::test_each_route_refuses_who_may_not",

@@ -208,16 +208,16 @@ class Server:
     port: int
     _orders: Connection
 
-    def work(self) -> None:
+    def start_reconciler(self) -> None:
         """Start the reconciler's own loop, and let groups grow."""
         self._ask(("work",))
 
-    def fail(self) -> None:
+    def report_failures(self) -> None:
         """Let each group report a failure that it has recovered from."""
         self._ask(("fail",))
 
-    def sicken(self) -> None:
-        """Give one node a warning, and a sample of its GPUs. Call this before ``work``."""
+    def add_node_warning(self) -> None:
+        """Give one node a warning, and a sample of its GPUs. Call this before ``start_reconciler``."""
         self._ask(("sicken",))
 
     def _ask(self, order: tuple[Any, ...]) -> Any:

@@ -24,7 +24,7 @@ from orchestrator.settings import ServerSettings
 ROOT = Path(__file__).parents[2]
 FOLDER = ROOT / "deploy/containers"
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())
-(KEEPSTEP,) = yaml.safe_load((FOLDER / "compose.yaml").read_text())["services"].values()
+(COMPOSE_SERVICE,) = yaml.safe_load((FOLDER / "compose.yaml").read_text())["services"].values()
 
 
 def stages() -> dict[str, tuple[str, str]]:
@@ -39,7 +39,7 @@ def instructions(target: str) -> str:
     return instructions(base) + text if base in stages() else text
 
 
-def needed(extras: set[str]) -> Iterator[str]:
+def installed_packages(extras: set[str]) -> Iterator[str]:
     """Yield the names of all packages that pip installs for KeepStep with these extras."""
     todo, seen = [("keepstep", frozenset(extras)), ("keepstep-server", frozenset())], set()
     while todo:
@@ -59,7 +59,7 @@ def test_only_workers_have_a_framework() -> None:
     extras = set(re.findall(r"requirements\.py (.*) >", instructions("package"))[0].split())
     assert extras == {"postgres", "s3", "notices"}
     assert "constraints.txt torch\n" in instructions("worker")
-    assert not {"torch", "tensorflow", "jax"} & set(needed(extras))
+    assert not {"torch", "tensorflow", "jax"} & set(installed_packages(extras))
     assert "torch" not in instructions("server")
 
 
@@ -82,24 +82,24 @@ def test_the_build_gets_every_source() -> None:
     assert sent == {*wheel["packages"], *wheel["force-include"], *scripts, *server, *files}
 
 
-def test_compose() -> None:
+def test_the_compose_file_agrees_with_the_dockerfile_and_the_server() -> None:
     port = ServerSettings.model_fields["port"].default
-    build = KEEPSTEP["build"]
+    build = COMPOSE_SERVICE["build"]
     assert (FOLDER / build["context"] / build["dockerfile"]).resolve() == FOLDER / "Dockerfile"
-    assert KEEPSTEP["image"] == f"keepstep-{build['target']}:{PROJECT['project']['version']}"
+    assert COMPOSE_SERVICE["image"] == f"keepstep-{build['target']}:{PROJECT['project']['version']}"
     assert f"ARG {build['args'][0]}\n" in instructions(build["target"])
-    assert KEEPSTEP["ports"] == [f"127.0.0.1:{port}:{port}"]
-    assert {name.removeprefix("KEEPSTEP_").lower() for name in KEEPSTEP["environment"]} <= ServerSettings.model_fields.keys()
-    assert re.search(rf"http://127.0.0.1:{port}(/\w+)'", KEEPSTEP["healthcheck"]["test"][-1])[1] in {  # type: ignore[index]
+    assert COMPOSE_SERVICE["ports"] == [f"127.0.0.1:{port}:{port}"]
+    assert {name.removeprefix("KEEPSTEP_").lower() for name in COMPOSE_SERVICE["environment"]} <= ServerSettings.model_fields.keys()
+    assert re.search(rf"http://127.0.0.1:{port}(/\w+)'", COMPOSE_SERVICE["healthcheck"]["test"][-1])[1] in {  # type: ignore[index]
         route.path
         for route in monitoring.router.routes  # type: ignore[attr-defined]
     }
     state = re.search(r"KEEPSTEP_STATE_DIR=(\S+)", instructions(build["target"]))
     assert state is not None
-    assert KEEPSTEP["volumes"] == [f"state:{state[1]}"]
+    assert COMPOSE_SERVICE["volumes"] == [f"state:{state[1]}"]
 
 
-def test_compose_with_gpus() -> None:
+def test_the_gpu_variables_of_the_readme_configure_compose() -> None:
     """With the variables that the README sets."""
     if (compose := shutil.which("docker-compose")) is None:
         pytest.skip("docker-compose is not installed")
@@ -117,7 +117,7 @@ def test_compose_with_gpus() -> None:
 @pytest.mark.slow
 @pytest.mark.exhaustive
 @pytest.mark.parametrize(("options", "code"), [(["--port=0"], 0), (["--nodes=many"], 2)], ids=["SIGTERM", "the server ends"])
-def test_the_container_runs_down_before_it_ends(tmp_path: Path, options: list[str], code: int) -> None:
+def test_the_container_runs_keepstep_down_before_it_ends(tmp_path: Path, options: list[str], code: int) -> None:
     """The server waits for a database that never answers."""
     with socket.create_server(("127.0.0.1", 0)) as database:
         database.settimeout(120)

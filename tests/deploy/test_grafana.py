@@ -32,17 +32,17 @@ from tests.orchestrator.nodes.fleet import Fleet, fault
 
 ROOT = Path(__file__).parents[2]
 FOLDER = ROOT / "deploy" / "grafana"
-BOARD = json.loads((FOLDER / "dashboard.json").read_text())
+DASHBOARD = json.loads((FOLDER / "dashboard.json").read_text())
 RULES = yaml.safe_load((FOLDER / "alerts.yaml").read_text())["groups"][0]["rules"]
 README = (FOLDER / "README.md").read_text()
-QUERIES = {f"{panel['title']} {target['refId']}": target for panel in BOARD["panels"] for target in panel["targets"]}
+QUERIES = {f"{panel['title']} {target['refId']}": target for panel in DASHBOARD["panels"] for target in panel["targets"]}
 EXPRESSIONS = {name: query["expr"] for name, query in QUERIES.items()} | {rule["alert"]: rule["expr"] for rule in RULES}
 TARGET_LABELS = {"job", "instance"}  # Prometheus adds them
 needs_promtool = pytest.mark.skipif(shutil.which("promtool") is None, reason="no promtool on PATH; Debian's package prometheus has it")
 needs_prometheus = pytest.mark.skipif(shutil.which("prometheus") is None, reason="no prometheus on PATH; Debian has a package")
 
 
-def filled(expression: str, interval: str = "5m") -> str:
+def expand_variables(expression: str, interval: str = "5m") -> str:
     """Replace Grafana's variables."""
     for name, text in {"$job": "keepstep", "$__interval": interval, "$__rate_interval": interval, "$__range": "1h"}.items():
         expression = re.sub(re.escape(name) + r"\b", text, expression)
@@ -61,7 +61,7 @@ def metrics(tmp_path_factory: pytest.TempPathFactory, upgraded: Path) -> dict[st
         store.save_update(full_step(store.add_job(new_job(1), submitted(new_job(1)), None, "h")[0]), server.control.lease.require())
         fleet.report(fault())
         del fleet.nodes["n0"]
-        store.nodes.save(fleet.look(), None)  # a node that is sick and lost
+        store.nodes.save(fleet.run_pass(), None)  # a node that is sick and lost
         store.nodes.save(plan_nodes(NodePlanInput(store.nodes.records(), [make.node("busy")]), 0), None)
         store.nodes.save_usage({"busy": simulated_server.busy_gpu(new_job(1).id)}, server.control.lease.require(), 0)
         set_prices(server, Price(gpu_hour=3))
@@ -113,7 +113,7 @@ def promtool(*arguments: str | Path) -> None:
 @needs_promtool
 def test_rules_and_panels_parse(tmp_path: Path) -> None:
     promtool("check", "rules", FOLDER / "alerts.yaml")
-    panels = [{"record": f"panel:{number}", "expr": filled(target["expr"])} for number, target in enumerate(QUERIES.values())]
+    panels = [{"record": f"panel:{number}", "expr": expand_variables(target["expr"])} for number, target in enumerate(QUERIES.values())]
     (tmp_path / "panels.yaml").write_text(yaml.safe_dump({"groups": [{"name": "panels", "rules": panels}]}))
     promtool("check", "rules", tmp_path / "panels.yaml")
 
@@ -127,7 +127,7 @@ def test_alerts_fire_when_they_should() -> None:
 def check_panel(folder: Path, query: str, series: dict[str, str], expected: dict[int, dict[str, int]]) -> None:
     """Evaluate a panel over ``series``, one value a minute. ``expected``: minute -> labels -> value, without zeros."""
     data = [{"series": name.replace("{", '{job="keepstep", '), "values": values} for name, values in series.items()]
-    expression = f"({filled(QUERIES[query]['expr'])}) != 0"
+    expression = f"({expand_variables(QUERIES[query]['expr'])}) != 0"
     checks = [
         {
             "expr": expression,
@@ -199,11 +199,11 @@ def test_every_panel_shows_data_in_a_real_prometheus(tmp_path: Path) -> None:
         wait_for(lambda: client.get("/rules").is_success)  # it answers 503 while it starts
         wait_for(lambda: has_data("keepstep_checkpoints"))
         time.sleep(3)  # so that Prometheus knows the time before the first failure
-        server.sicken()
-        server.work()
-        server.fail()
+        server.add_node_warning()
+        server.start_reconciler()
+        server.report_failures()
         for name, query in QUERIES.items():
             print(name)  # the last one names the empty panel
-            wait_for(partial(has_data, filled(query["expr"], "3s")))
+            wait_for(partial(has_data, expand_variables(query["expr"], "3s")))
         rules = client.get("/rules").json()["data"]["groups"][0]["rules"]
     assert {rule["name"]: rule["health"] for rule in rules} == {rule["alert"]: "ok" for rule in RULES}

@@ -60,7 +60,7 @@ def secret_keys(container: Object) -> set[str]:
 
 
 @pytest.mark.parametrize("version", ["1.29", pytest.param(kubernetes_validate.latest_version(), marks=pytest.mark.exhaustive)])
-def test_schemas(version: str) -> None:
+def test_all_objects_match_the_kubernetes_schemas(version: str) -> None:
     distinct = {str(each): each for values in (GUIDES_VALUES, RESTRICTED, EXTERNAL) for each in render(values)}
     for each in distinct.values():
         if each["kind"] != "ServiceMonitor":
@@ -109,7 +109,7 @@ def test_the_server_accepts_its_settings(monkeypatch: pytest.MonkeyPatch, tmp_pa
 
 
 @pytest.mark.parametrize("values", [RESTRICTED, "storage: {url: 's3://a/b'}", "server: {env: {KEEPSTEP_ISOLATE_ADMINS: false}}"])
-def test_where_jobs_of_admins_keep_rays_user(values: str) -> None:
+def test_some_values_turn_off_the_isolation_of_admin_jobs(values: str) -> None:
     assert {"name": "KEEPSTEP_ISOLATE_ADMINS", "value": "false"} in containers(values)["server"]["env"]
 
 
@@ -119,7 +119,7 @@ def test_data_and_its_secret_outlive_the_release() -> None:
     assert not of_kind("Secret", EXTERNAL)
 
 
-def test_versions() -> None:
+def test_the_chart_and_its_images_have_the_version_of_the_package() -> None:
     version = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["version"]
     assert yaml.safe_load((CHART / "Chart.yaml").read_text())["version"] == version
     assert [containers()[name]["image"] for name in ("server", "worker")] == [f"keepstep-server:{version}", f"keepstep-worker:{version}"]
@@ -159,7 +159,7 @@ def test_kubernetes_expands_nothing_in_the_start_script() -> None:
     assert re.findall(r"\$[$(]", " ".join(containers()["worker"]["command"])) == []
 
 
-def test_who_reaches_which_pod() -> None:
+def test_network_policies_open_only_the_api_port_to_other_pods() -> None:
     selectors = {name: {"podSelector": {"matchLabels": pod["metadata"]["labels"]}} for name, pod in pods().items()}
     policies = {name.removeprefix("ks-"): each["spec"] for name, each in of_kind("NetworkPolicy", GUIDES_VALUES).items()}
     assert {name: {"podSelector": policy["podSelector"]} for name, policy in policies.items()} == selectors

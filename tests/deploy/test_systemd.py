@@ -28,7 +28,7 @@ UNITS = {
     unit_files.SERVER: unit_files.render_server(PROGRAM, ["--nodes=1"], ["mnt.mount"]),
     unit_files.NODE: unit_files.render_node(PROGRAM, []),
 }
-SAFE_ENOUGH = 8.0  # 10: not protected at all
+MAX_EXPOSURE = 8.0  # 10: not protected at all
 ODD = " a \"b\" 'c' \\n \\\n$HOME ${HOME} %h `d` # é ;\\"
 # A program for the server's unit. Like the server, it leaves a process running.
 PROGRAM_WITH_CHILD = """
@@ -63,7 +63,7 @@ def test_systemd_accepts_the_units(unit: Path) -> None:
 def test_units_are_protected(unit: Path) -> None:
     report = subprocess.check_output(["systemd-analyze", "security", "--offline=true", unit], text=True)
     (exposure,) = re.findall(r"exposure level for .*: ([0-9.]+)", report)
-    assert float(exposure) <= SAFE_ENOUGH
+    assert float(exposure) <= MAX_EXPOSURE
 
 
 def test_no_unit_stops_another_one(unit: Path) -> None:
@@ -83,7 +83,7 @@ def test_a_node_has_time_to_drain_while_its_storage_is_mounted() -> None:
 
 
 @pytest.mark.slow
-def test_a_stop_runs_down_although_the_server_still_starts(tmp_path: Path) -> None:
+def test_a_stop_runs_keepstep_down_although_the_server_still_starts(tmp_path: Path) -> None:
     starting = ["flock", "--no-fork", str(tmp_path / "server.lock"), "sh", "-c", "echo; read _"]
     with subprocess.Popen(starting, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as server:
         assert server.stdout is not None
@@ -108,7 +108,7 @@ def hosts() -> Iterator[Hosts]:
 @NEEDS_HOSTS
 @pytest.mark.slow
 @pytest.mark.exhaustive
-def test_systemd_runs_down_at_a_reboot_but_not_after_a_crash_or_an_exit(hosts: Hosts) -> None:
+def test_systemd_runs_keepstep_down_at_a_reboot_but_not_after_a_crash_or_an_exit(hosts: Hosts) -> None:
     def wait_until(name: str, start: str, calls: str) -> None:
         wait_for(calls, lambda: (hosts.shared / "calls").read_text().split() == calls.split())
         wait_for(start, lambda: hosts.run(1, f"systemctl show --value -p {name} keepstep-server").startswith(start))

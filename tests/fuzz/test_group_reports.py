@@ -21,7 +21,7 @@ from tests.api.conftest import Running, cluster, server  # noqa: F401 (fixtures)
 from tests.api.pages.conftest import Visitor, visitor  # noqa: F401
 from tests.fuzz.mutations import input_counts, mutate_value, seeded
 from tests.orchestrator import make
-from tests.orchestrator.database.placed_jobs import NODES, START, Placed, sheet
+from tests.orchestrator.database.placed_jobs import NODES, START, PlacedJob, sheet
 from tests.workers.make import error
 from workers.contract import messages
 from workers.contract.messages import FailureClass, FollowUp, GroupPhase, Outcome, RankReport, RankState
@@ -83,7 +83,7 @@ def mutate_report(report: dict[str, Any], rng: random.Random) -> Any:
 def test_reports(server: Running, visitor: Visitor, count: int) -> None:  # noqa: F811
     """Each report becomes rows and answers. Only a sample also passes through SQL and HTTP, which takes ten times as long."""
     store, fence, honest = server.control.store, server.control.lease.fence, honest_reports()
-    Placed(store, fence=fence, success={"steps": 1000})
+    PlacedJob(store, fence=fence, success={"steps": 1000})
     for client in (server.http, visitor):  # between two samples, the server may close an idle connection just as we reuse it
         client.headers["Connection"] = "close"
     job, attempt = store.job(JOB), store.attempt(JOB, 1)

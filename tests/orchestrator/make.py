@@ -45,7 +45,8 @@ def report(phase: GroupPhase = GroupPhase.RUNNING, version: int = 5, **changes: 
     return GroupReport("job-aaaaaaaaaaaa", fields.pop("attempt", 1), version, fields.pop("generation"), phase, **fields)
 
 
-def seen(phase: GroupPhase = GroupPhase.RUNNING, **changes: Any) -> GroupView:
+def group_view(phase: GroupPhase = GroupPhase.RUNNING, **changes: Any) -> GroupView:
+    """Return the server's view of a group that is present and reports this phase."""
     return GroupView(GroupPresence.PRESENT, report(phase, **changes))
 
 

@@ -37,7 +37,7 @@ def settings(folder: Path, url: str | None = None) -> ServerSettings:
     return ServerSettings(state_dir=folder / "state", database_url=url or "", storage=str(folder / "storage"))
 
 
-def add(store: SqlStore, number: int, **fields: Any) -> Job:
+def add_job(store: SqlStore, number: int, **fields: Any) -> Job:
     job = new_job(number, **fields)
     return store.add_job(job, submitted(job), f"key {number}", "hash")[0]
 
@@ -52,7 +52,7 @@ def rows(engine: Engine) -> dict[str, list[Any]]:
 @pytest.fixture
 def backup(sqlite_store: SqlStore, tmp_path: Path) -> Path:
     """A backup with one job, which is in its second attempt."""
-    sqlite_store.save_update(full_step(add(sqlite_store, 1)), FENCE)
+    sqlite_store.save_update(full_step(add_job(sqlite_store, 1)), FENCE)
     require_home(sqlite_store, str(tmp_path / "storage"))
     (tmp_path / "storage/jobs" / job_id(1)).mkdir(parents=True)
     back_up_database(settings(tmp_path, f"sqlite:///{tmp_path}/keepstep.db"), tmp_path / "backup.db")
@@ -64,12 +64,12 @@ def backup(sqlite_store: SqlStore, tmp_path: Path) -> Path:
 def test_every_row_comes_back_and_no_id_is_used_twice(
     url: str, engine: Engine, store: SqlStore, into: str, tmp_path: Path, request: pytest.FixtureRequest
 ) -> None:
-    store.save_update(replace(full_step(add(store, 1)), checkpoints=()), FENCE)
+    store.save_update(replace(full_step(add_job(store, 1)), checkpoints=()), FENCE)
     (tmp_path / "storage/jobs" / job_id(1)).mkdir(parents=True)
     store.outbox.add_target(NotificationTarget("hook", "*", ("JobFailed",), "https", "sealed", 1.0))
     with write_transaction(engine) as connection:
         add_notifications(connection, [Notification(1.0, "JobFailed", "it waits")])
-    deleted = add(store, 2)
+    deleted = add_job(store, 2)
     last_id = rows(engine)["events"][-1].id
     store.delete_job(deleted.id)
     installation = store.installation()
@@ -83,18 +83,18 @@ def test_every_row_comes_back_and_no_id_is_used_twice(
     with maintenance.open_database(target.database_url) as restored:
         assert rows(restored) == rows(engine)
         assert SqlStore(restored).installation() == installation
-        add(SqlStore(restored), 3)
+        add_job(SqlStore(restored), 3)
         assert rows(restored)["events"][-1].id == last_id + 1
     assert not list(tmp_path.rglob(".*"))
 
 
 @pytest.mark.exhaustive
-def test_a_backup_beside_a_writer_holds_one_moment(url: str, store: SqlStore, tmp_path: Path) -> None:
+def test_a_backup_during_writes_is_consistent(url: str, store: SqlStore, tmp_path: Path) -> None:
     enough = threading.Event()
 
     def submit() -> None:
         for number in range(10**6):
-            add(store, number)
+            add_job(store, number)
             if enough.is_set():
                 return
 
@@ -112,15 +112,15 @@ def test_a_backup_beside_a_writer_holds_one_moment(url: str, store: SqlStore, tm
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("state", "stop", "then"),
+    ("state", "stop", "restored_state"),
     [
         (JobState.RECOVERING, None, JobState.PENDING),
         (JobState.SUSPENDED, Stop(StopCause.SUSPEND), JobState.SUSPENDED),
         (JobState.CANCELLING, Stop(StopCause.CANCEL), JobState.CANCELLING),
     ],
 )
-def test_a_job_goes_on_after_the_attempts_that_it_had_since_the_backup(
-    backup: Path, tmp_path: Path, state: JobState, stop: Stop | None, then: JobState
+def test_a_restored_job_takes_its_attempt_and_generation_from_storage(
+    backup: Path, tmp_path: Path, state: JobState, stop: Stop | None, restored_state: JobState
 ) -> None:
     with closing(sqlite3.connect(backup)) as copy, copy:
         copy.execute("UPDATE jobs SET state = ?, stop = ?", (state, encode_json(stop)))
@@ -130,7 +130,7 @@ def test_a_job_goes_on_after_the_attempts_that_it_had_since_the_backup(
     assert (done.continuing, done.unknown) == ([job_id(1)] * (stop is None), [job_id(2)])
     with maintenance.open_database(target.database_url) as engine:
         (job,), attempts = SqlStore(engine).open_jobs()
-        assert (job.state, job.attempt, job.generation, len(job.failures)) == (then, 5, 9, 2)
+        assert (job.state, job.attempt, job.generation, len(job.failures)) == (restored_state, 5, 9, 2)
         assert attempts[job.id].number == 5
         assert {attempt.state for attempt in rows(engine)["attempts"]} == {AttemptState.ENDED}
 
@@ -183,7 +183,7 @@ def test_a_damaged_sqlite_database_is_replaced_only_with_force_and_kept(backup: 
 @pytest.mark.slow
 @pytest.mark.parametrize("backend", ["postgresql"])
 def test_tables_in_postgresql_are_never_overwritten(url: str, engine: Engine, store: SqlStore, backup: Path, tmp_path: Path) -> None:
-    add(store, 7)
+    add_job(store, 7)
     before = rows(engine)
     with pytest.raises(SettingsError, match="create an empty database"):
         restore_database(settings(tmp_path, url), backup, force=True)
@@ -191,7 +191,7 @@ def test_tables_in_postgresql_are_never_overwritten(url: str, engine: Engine, st
 
 
 @pytest.mark.parametrize(
-    ("damage", "said"),
+    ("damage", "error_pattern"),
     [
         (lambda data: data[: len(data) // 2], "cannot load .* as a backup|is damaged"),
         (lambda data: data[:8192] + b"\xff" * 8192 + data[16384:], "cannot load .* as a backup|is damaged"),
@@ -199,11 +199,11 @@ def test_tables_in_postgresql_are_never_overwritten(url: str, engine: Engine, st
         (lambda data: b"not a database, " * 100, "cannot load .* as a backup"),
     ],
 )
-def test_a_bad_file_changes_nothing(backup: Path, tmp_path: Path, damage: Any, said: str) -> None:
+def test_a_bad_file_changes_nothing(backup: Path, tmp_path: Path, damage: Any, error_pattern: str) -> None:
     target = settings(tmp_path)
     (target.state_dir / "keepstep.db").write_text("the old database")
     backup.write_bytes(damage(backup.read_bytes()))
-    with pytest.raises(SettingsError, match=said):
+    with pytest.raises(SettingsError, match=error_pattern):
         restore_database(target, backup, force=True)
     assert (target.state_dir / "keepstep.db").read_text() == "the old database"
     assert sorted(file.name for file in target.state_dir.iterdir()) == ["keepstep.db", "keepstep.db.lock"]

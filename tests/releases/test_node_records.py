@@ -16,7 +16,7 @@ from tests.releases.upgrades import upgrade_with
 pytestmark = pytest.mark.slow
 
 
-def test_a_sick_node_stays_out(tmp_path: Path) -> None:
+def test_an_upgraded_node_keeps_its_cordons_and_its_fault(tmp_path: Path) -> None:
     manual = json.dumps({"wish": "cordoned", "owner": "ann", "reason": "new fan", "at": 1})
     automatic = json.dumps({"wish": "draining", "owner": "keepstep", "reason": "XID 79", "at": 2})
     reported, found = (json.dumps([asdict(one)]) for one in (fault(), fault("record", "StorageUnverified")))

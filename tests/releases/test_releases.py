@@ -36,17 +36,17 @@ def is_reworded(old: Any, new: Any, path: str) -> bool:
     return is_built_from_fields and new != "<missing>"
 
 
-def lost(old: Any, new: Any, path: str = "") -> Iterator[str]:
+def find_lost_values(old: Any, new: Any, path: str = "") -> Iterator[str]:
     """Yield the values of an old answer that the new one lacks or has changed. It may have more fields."""
     if isinstance(old, dict) and isinstance(new, dict):
         if "repeated_steps" in old:  # that bucket has taken in another
             old = old | {"repeated_steps": old["repeated_steps"] + old["verification"]}
             del old["verification"]
         for key in old.keys() - CLOCK_FIELDS - REMOVED_FIELDS:
-            yield from lost(old[key], new.get(key, "<missing>"), f"{path}.{key}")
+            yield from find_lost_values(old[key], new.get(key, "<missing>"), f"{path}.{key}")
     elif isinstance(old, list) and isinstance(new, list) and len(old) == len(new):
         for index, pair in enumerate(zip(old, new, strict=True)):
-            yield from lost(*pair, f"{path}[{index}]")
+            yield from find_lost_values(*pair, f"{path}[{index}]")
     elif is_reworded(old, new, path):
         return
     elif new != (pytest.approx(old) if isinstance(old, float) else old):  # sums differ between versions of Python
@@ -71,9 +71,9 @@ def test_its_migrations_are_unchanged(release: Path) -> None:
 
 
 @pytest.mark.slow
-def test_its_answers_stay(release: Path, server: Running) -> None:
+def test_its_api_answers_keep_their_values(release: Path, server: Running) -> None:
     answers = json.loads((release / "answers.json").read_text().replace(str(STATE), str(server.state_dir)))
-    assert [text for path, old in answers.items() for text in lost(old, server.http.get(f"/api/v1{path}").json(), path)] == []
+    assert [text for path, old in answers.items() for text in find_lost_values(old, server.http.get(f"/api/v1{path}").json(), path)] == []
 
 
 @pytest.mark.slow

@@ -26,7 +26,7 @@ def test_a_job_keeps_its_reaction_to_nan(tmp_path: Path, old: str, new: str) -> 
 
 
 @pytest.mark.parametrize("events", [["CurveJumped"], ["CurveJumped", "ResumeDiffers"]])
-def test_a_target_of_jumps_gets_differing_resumes(tmp_path: Path, events: list[str]) -> None:
+def test_a_subscription_to_curve_jumped_becomes_one_to_resume_differs(tmp_path: Path, events: list[str]) -> None:
     values = f"'ops', '*', '{json.dumps(events)}', 'json', 0, '{{}}'"
     change = f"INSERT INTO targets (name, project, events, service, created_at, health) VALUES ({values})"
     assert upgrade_with(tmp_path, change, "SELECT events FROM targets") == ['["ResumeDiffers"]']

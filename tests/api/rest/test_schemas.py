@@ -34,7 +34,7 @@ def serialize_full_values() -> list[tuple[type, Any]]:
         (answers.Attempt, serializers.serialize_attempt(update.attempt)),
         (answers.Rank, serializers.serialize_rank(values.rank(0))),
         (answers.Incident, serializers.serialize_incident(update.incidents[0], [], 1.5)),
-        (answers.Checkpoint, serializers.serialize_checkpoint(values.known(training, 7, verified_at=values.T0))),
+        (answers.Checkpoint, serializers.serialize_checkpoint(values.tracked_checkpoint(training, 7, verified_at=values.T0))),
     ]
 
 

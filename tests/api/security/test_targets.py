@@ -29,7 +29,7 @@ from tests.api.cli.calls import keepstep
 from tests.api.conftest import Running
 from tests.api.monitoring import Receiver, receiving
 from tests.api.security.conftest import Team
-from tests.orchestrator.nodes.fleet import ask_about
+from tests.orchestrator.nodes.fleet import plan_needing_action
 from tests.simulation.clock import SimClock
 
 
@@ -98,7 +98,7 @@ def test_a_storm_sends_one_message_per_minute(notifier: Notifier) -> None:
     Client().add_target("hook", "*", f"http://{notifier.place}")
     control, names = notifier.server.control, [f"gpu-{number}" for number in range(30)]
     for name in names:
-        control.store.nodes.save(ask_about(name, at=notifier.clock.now()), None)
+        control.store.nodes.save(plan_needing_action(name, at=notifier.clock.now()), None)
         notifier.deliver(1)
     notifier.restart(control.services.targets._vault)
     assert notifier.deliver()["hook"]["waiting"] == 29
@@ -116,7 +116,7 @@ def test_a_user_hears_only_about_their_own_jobs(notifier: Notifier, team: Team) 
     own.set_job_state(JobState.FAILED, "UserError", "")
     control.store.save_update(own.build_update(), control.lease.require())
     notifier.fail_job()
-    control.store.nodes.save(ask_about("gpu-1", at=notifier.clock.now()), None)
+    control.store.nodes.save(plan_needing_action("gpu-1", at=notifier.clock.now()), None)
     notifier.deliver()
     assert [item["job_id"] for message in notifier.receiver.received for item in message["items"]] == [own.job.id]
 

@@ -18,7 +18,7 @@ from orchestrator.nodes.model.records import DAY
 from tests.orchestrator import make
 from tests.simulation.clock import SimClock
 
-NODE, HOLDER = make.node("n1", gpus=8), replace(make.attempt(), gpus_per_node=3)
+NODE, ATTEMPT_ON_3_GPUS = make.node("n1", gpus=8), replace(make.attempt(), gpus_per_node=3)
 MIDNIGHT = 1_800_057_600.0  # 2027-01-16
 
 
@@ -26,19 +26,19 @@ MIDNIGHT = 1_800_057_600.0  # 2027-01-16
     ("node", "attempts", "expected"),
     [
         (NODE, [], (8, 8, 0)),
-        (NODE, [HOLDER, HOLDER], (8, 2, 0)),
-        (NODE, [replace(HOLDER, state=AttemptState.ENDED)], (8, 8, 0)),
-        (NODE, [replace(HOLDER, meter=AttemptMeter((), gone=(0,)))], (8, 8, 0)),
-        (replace(NODE, desired=DesiredNodeState.DRAINING), [HOLDER], (8, 5, 5)),
-        (replace(NODE, state=NodeState.UNREACHABLE), [HOLDER], (0, 0, 0)),
+        (NODE, [ATTEMPT_ON_3_GPUS, ATTEMPT_ON_3_GPUS], (8, 2, 0)),
+        (NODE, [replace(ATTEMPT_ON_3_GPUS, state=AttemptState.ENDED)], (8, 8, 0)),
+        (NODE, [replace(ATTEMPT_ON_3_GPUS, meter=AttemptMeter((), gone=(0,)))], (8, 8, 0)),
+        (replace(NODE, desired=DesiredNodeState.DRAINING), [ATTEMPT_ON_3_GPUS], (8, 5, 5)),
+        (replace(NODE, state=NodeState.UNREACHABLE), [ATTEMPT_ON_3_GPUS], (0, 0, 0)),
     ],
 )
-def test_which_gpus_are_idle(node, attempts, expected) -> None:
+def test_gpus_of_a_reachable_node_are_idle_unless_an_attempt_holds_them(node, attempts, expected) -> None:
     assert measure_gpus([node], attempts, seconds=1) == {(): GpuSeconds(*expected, watched=1)}
 
 
 def test_only_watched_time_counts_and_each_node_has_its_price(store: SqlStore) -> None:
-    world = ClusterView((), {"job": HOLDER}, {}, (NODE, replace(make.node("n2", gpus=4), labels={"pool": "spot"})))
+    world = ClusterView((), {"job": ATTEMPT_ON_3_GPUS}, {}, (NODE, replace(make.node("n2", gpus=4), labels={"pool": "spot"})))
     clock = SimClock()
     cost_pass = CostPass(store, CostService(store, clock))
     for second in (*range(-90, 91, 10), *range(600, 731, 10)):  # the server stands still in between

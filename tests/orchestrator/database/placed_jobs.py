@@ -24,11 +24,12 @@ DONE = {"outcome": Outcome.SUCCEEDED, "reason": "Completed"}
 
 
 def sheet(pending: Bucket = Bucket.PRODUCTIVE, pending_s: float = 0.0, steps: int = 0, **settled: float) -> Timesheet:
+    """Return a timesheet. Each further keyword names a bucket and gives its seconds."""
     buckets = {Bucket(name): seconds for name, seconds in settled.items()}
     return Timesheet(buckets, pending, pending_s, steps)
 
 
-class Placed:
+class PlacedJob:
     """A job that got two nodes with one GPU each at ``START``."""
 
     def __init__(self, store: SqlStore, id: str = "job-aaaaaaaaaaaa", fence: int = FENCE, user: str = "admin", **spec: Any) -> None:
@@ -36,9 +37,9 @@ class Placed:
         job = make.job(id=id, spec=make.spec(**spec), created_at=START - 600, user=user)
         self.store, self.id, self.fence, self.version = store, id, fence, 0
         store.add_job(job, submitted(job), None, "")
-        self.look(0, make.ABSENT)
+        self.run_pass(0, make.ABSENT)
 
-    def look(self, after_s: float, view: GroupView) -> JobUpdate:
+    def run_pass(self, after_s: float, view: GroupView) -> JobUpdate:
         job = self.store.job(self.id)
         key, attempts = (self.id, job.attempt), {attempt.job_id: attempt for attempt in self.store.attempts(self.id)}
         decided = plan_jobs(ClusterView((job,), attempts, {key: view}, NODES, removed_groups=frozenset([key])), START + after_s, make.ROOTS)
@@ -48,8 +49,8 @@ class Placed:
 
     def report(self, timesheet: Timesheet, news: bool = True, late_s: float = 0.0, **more: Any) -> JobUpdate:
         self.version += news
-        view = make.seen(version=self.version, timesheet=timesheet, **more)
-        return self.look(timesheet.total_s + late_s, view)
+        view = make.group_view(version=self.version, timesheet=timesheet, **more)
+        return self.run_pass(timesheet.total_s + late_s, view)
 
     def costs(self, *prices: Price) -> CostService:
         return CostService(self.store, SimClock(), prices)

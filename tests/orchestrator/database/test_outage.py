@@ -61,7 +61,7 @@ def test_a_killed_writer_leaves_whole_decisions(url: str, store: SqlStore) -> No
 
 
 @pytest.fixture
-def quick_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[tuple[Path, SqlStore]]:
+def impatient_sqlite(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[tuple[Path, SqlStore]]:
     """A SQLite store that gives up a lock after a quarter of a second."""
     monkeypatch.setattr(engine_module, "WAIT_S", 0.25)
     path = tmp_path / "keepstep.db"
@@ -71,8 +71,8 @@ def quick_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[tupl
     engine.dispose()
 
 
-def test_a_lock_that_is_never_given_back_is_unavailable(quick_file: tuple[Path, SqlStore]) -> None:
-    path, store = quick_file
+def test_a_lock_that_is_never_given_back_is_unavailable(impatient_sqlite: tuple[Path, SqlStore]) -> None:
+    path, store = impatient_sqlite
     other = sqlite3.connect(path, isolation_level=None)
     other.execute("BEGIN EXCLUSIVE")
     with pytest.raises(Unavailable, match="database is locked"):
@@ -82,8 +82,8 @@ def test_a_lock_that_is_never_given_back_is_unavailable(quick_file: tuple[Path, 
     assert store.add_job(new_job(1), submitted(new_job(1)), None, "h")[1]
 
 
-def test_a_moved_database_file_is_not_recreated(quick_file: tuple[Path, SqlStore]) -> None:
-    path, store = quick_file
+def test_a_moved_database_file_is_not_recreated(impatient_sqlite: tuple[Path, SqlStore]) -> None:
+    path, store = impatient_sqlite
     job = new_job(1)
     store.add_job(job, submitted(job), None, "h")
     store.close()
@@ -181,7 +181,7 @@ def test_a_postgresql_server_that_stands_still_is_unavailable_and_then_works(
 
 
 @pytest.mark.slow
-def test_an_upgrade_may_take_its_time(postgres: PostgresServer, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_slow_statement_times_out_unless_timeouts_are_disabled(postgres: PostgresServer, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(TimeoutConnection, "silence_limit_s", 0.2)
     engine, slow = open_engine(postgres.new_database()), text("SELECT pg_sleep(1)")
     with write_transaction(engine) as connection:

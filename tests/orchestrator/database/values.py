@@ -118,8 +118,8 @@ def checkpoint(job: Job, step: int, **fields: Any) -> CheckpointRecord:
     )
 
 
-def known(job: Job, step: int, **fields: Any) -> TrackedCheckpoint:
-    """As it is read."""
+def tracked_checkpoint(job: Job, step: int, **fields: Any) -> TrackedCheckpoint:
+    """Return ``checkpoint(job, step)`` as the store reads it back."""
     return TrackedCheckpoint(**asdict(checkpoint(job, step)), **fields)
 
 
@@ -149,7 +149,7 @@ def rank(number: int) -> RankReport:
 
 
 def full_step(job: Job) -> JobUpdate:
-    """What a busy pass saves, with all of a job's status set."""
+    """Return the update that a busy reconciler pass saves, with all of a job's status set."""
     failure = Failure(T0, FailureClass.OUT_OF_MEMORY, "exit_code", "sig", 17)
     status = replace(
         job,
@@ -216,6 +216,6 @@ def full_step(job: Job) -> JobUpdate:
     )
 
 
-def ordered(job: Job) -> Job:
+def with_stop_request(job: Job) -> Job:
     """The job after its user asked for its end."""
     return replace(job, stop=Stop(StopCause.CANCEL, grace_s=12.5, saves=False, amount=3.0), suspended_by="olga")

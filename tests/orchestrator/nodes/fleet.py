@@ -47,8 +47,8 @@ class Fleet:
         self.notified: list[str | None] = []
         self.incidents: list[Incident] = []
         self.jobs: list[Job] = []
-        self.look()
-        self.look(checked=dict.fromkeys(self.nodes, PASSED))
+        self.run_pass()
+        self.run_pass(checked=dict.fromkeys(self.nodes, PASSED))
         self.events.clear()
 
     @property
@@ -67,8 +67,8 @@ class Fleet:
     def cordoned(self) -> list[str]:
         return [name for name, record in self.records.items() if record.cordon]
 
-    def look(self, seconds: float = 1, **news: Any) -> NodePlan:
-        """Every pass gets all incidents again, like the first pass of a new server."""
+    def run_pass(self, seconds: float = 1, **news: Any) -> NodePlan:
+        """Advance the clock and apply the node rules. Every pass gets all incidents again, like the first pass of a new server."""
         self.now += seconds
         incidents = list(enumerate(self.incidents, 1))
         news["jobs"] = self.jobs
@@ -84,25 +84,28 @@ class Fleet:
         return plan
 
     def report(self, *conditions: Condition, name: str = "n0", settled: bool = True) -> None:
+        """Let a node's monitor report these conditions, and run a pass. Without conditions, the node is healthy."""
         self.reports[name] = HealthReport(conditions, "", self.now, settled=settled, commands=self.commands)
-        self.look()
+        self.run_pass()
 
     def blame(self, *jobs: str, **changes: Any) -> None:
+        """Add one incident per job that blames n0, and run a pass."""
         self.incidents += [failure(job, at=self.now, **changes) for job in jobs]
-        self.look()
+        self.run_pass()
 
-    def checked(self, results: tuple[CheckResult, ...]) -> None:
-        self.look(checked={"n0": results})
+    def finish_check(self, results: tuple[CheckResult, ...]) -> None:
+        self.run_pass(checked={"n0": results})
 
-    def ask(self, verb: Callable[..., None], *arguments: Any) -> None:
+    def operator_request(self, verb: Callable[..., None], *arguments: Any) -> None:
+        """Apply the request of the operator ann to n0, with the reason "new fan", and run a pass."""
         change = NodeChange(self.n0, self.now, "ann")
         verb(change, "new fan", *arguments)
         self.records["n0"] = change.record
         self.events += change.events
-        self.look()
+        self.run_pass()
 
 
-def ask_about(*names: str, at: float = NOW) -> NodePlan:
+def plan_needing_action(*names: str, at: float = NOW) -> NodePlan:
     """Return a plan in which these new nodes need a person."""
     changes = [NodeChange(NodeRecord(name, node(name), at), at) for name in names]
     for change in changes:

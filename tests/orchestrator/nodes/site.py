@@ -14,10 +14,10 @@ from tests.orchestrator.make import NOW, job, spec
 from tests.orchestrator.nodes.fleet import PASSED, Fleet, fatal_fault, fault
 from workers.contract.health import SITE_CHECK, SITE_COMMANDS, Remedy, RepairOrder, RepairResult
 
-XID = fatal_fault(repair=Remedy.REBOOT)
+REBOOTABLE_XID = fatal_fault(repair=Remedy.REBOOT)
 
 
-class Site(Fleet):
+class RepairableFleet(Fleet):
     """Machines n0, n1, ... with a check and a repair command. ``head``: the one that also has the cluster's head."""
 
     def __init__(self, size: int = 3, head: str | None = None) -> None:
@@ -25,7 +25,7 @@ class Site(Fleet):
         self.commands = SITE_COMMANDS
         self.nodes = {name: replace(one, address=f"address-of-{name}", head=name == head) for name, one in self.nodes.items()}
         self.reports = {name: replace(report, commands=SITE_COMMANDS) for name, report in self.reports.items()}
-        self.look()
+        self.run_pass()
 
     @property
     def orders(self) -> dict[str, RepairOrder]:
@@ -47,31 +47,31 @@ class Site(Fleet):
     def end_command(self, exit_code: int) -> None:
         result = RepairResult(self.orders["n0"].at, exit_code, "no such device")
         self.reports["n0"] = replace(self.reports["n0"], repair_result=result)
-        self.look()
+        self.run_pass()
 
     def switch_off(self) -> None:
         self.nodes["n0"] = replace(self.nodes["n0"], state=NodeState.UNREACHABLE)
         del self.reports["n0"]
-        self.look()
+        self.run_pass()
 
     def switch_on(self) -> None:
         self.nodes["n0"] = replace(self.nodes["n0"], id=f"n0-at-{self.now}", state=NodeState.READY)
         self.report()
 
     def go_through_repair(self) -> None:
-        self.report(XID)
+        self.report(REBOOTABLE_XID)
         self.end_command(0)
         self.report()
-        self.checked(PASSED)
+        self.finish_check(PASSED)
 
     def fail_site_check(self, name: str) -> None:
         self.report(replace(fault("cordon", "SiteCheckFailed"), subject=SITE_CHECK, since=self.now, repair=Remedy.REBOOT), name=name)
 
     def pass_site_check(self, name: str) -> None:
         self.reports[name] = replace(self.reports[name], conditions=(), site_check_passed_at=self.now)
-        self.look()
+        self.run_pass()
 
     def fail_site_check_again(self, name: str) -> None:
-        self.look()
+        self.run_pass()
         self.reports[name] = replace(self.reports[name], site_check_failed_at=self.now)
-        self.look()
+        self.run_pass()

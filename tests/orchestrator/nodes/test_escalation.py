@@ -9,45 +9,45 @@ from orchestrator.nodes.rules.advice import RESTART_S
 from tests.orchestrator.nodes.fleet import PASSED, Fleet, fatal_fault, fault
 
 
-def test_a_fault_asks_once_from_its_start_until_the_node_is_back() -> None:
+def test_a_fault_notifies_once_from_its_start_until_the_node_is_back() -> None:
     fleet = Fleet()
     fleet.report(fatal_fault())
     present = fleet.nodes["n0"]
     fleet.nodes["n0"] = replace(present, state=NodeState.UNREACHABLE)
-    fleet.look()
+    fleet.run_pass()
     fleet.nodes["n0"] = replace(present, id="rebooted")
     fleet.report()
-    fleet.checked(PASSED)
+    fleet.finish_check(PASSED)
     assert fleet.advice.status == "healthy"
     assert fleet.notified == ["n0"]
 
 
-def test_the_next_outage_asks_again() -> None:
+def test_the_next_outage_notifies_again() -> None:
     fleet = Fleet()
     fleet.report(fatal_fault())
     fleet.report()
-    fleet.checked(PASSED)
+    fleet.finish_check(PASSED)
     fleet.report(fatal_fault())
     assert fleet.notified == ["n0", "n0"]
 
 
-def test_a_warning_asks_nobody() -> None:
+def test_a_warning_sends_no_notification() -> None:
     fleet = Fleet()
     fleet.report(fault("warn"))
     assert fleet.notified == []
 
 
-def test_a_lost_node_asks_at_once() -> None:
+def test_a_lost_node_notifies_at_once() -> None:
     fleet = Fleet()
     fleet.nodes["n0"] = replace(fleet.nodes["n0"], state=NodeState.UNREACHABLE)
-    fleet.look()
+    fleet.run_pass()
     assert fleet.notified == ["n0"]
 
 
 def test_a_node_that_was_shut_down_gets_time_to_return() -> None:
     fleet = Fleet()
     fleet.nodes["n0"] = replace(fleet.nodes["n0"], state=NodeState.UNREACHABLE, shuts_down=True)
-    fleet.look()
+    fleet.run_pass()
     assert fleet.notified == []
-    fleet.look(RESTART_S)
+    fleet.run_pass(RESTART_S)
     assert fleet.notified == ["n0"]

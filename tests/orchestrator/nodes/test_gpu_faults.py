@@ -17,10 +17,10 @@ from workers.health.recording import play_gpu_drill
 
 FATAL = NodeFault(fatal_fault().message, is_fatal=True)
 GPU_BUSY = (*PASSED, CheckResult("gpu", CheckStatus.BUSY, "left out 1 of the GPUs"))
-PLAYED = play_gpu_drill(0.0, load_config().rules)
+DRILL_CONDITIONS = play_gpu_drill(0.0, load_config().rules)
 
 
-def sick(fleet: Fleet) -> dict[str, NodeFault]:
+def faults_seen_by_jobs(fleet: Fleet) -> dict[str, NodeFault]:
     return apply_cordons(ClusterView((), {}, {}, tuple(fleet.nodes.values())), fleet.records, fleet.now).fault_by_node
 
 
@@ -30,30 +30,30 @@ def test_a_fatal_fault_reaches_jobs_despite_the_breaker() -> None:
         fleet.report(fault(), name=name)
     fleet.report(fatal_fault())
     assert fleet.cordoned == ["n0", "n1", "n2"]
-    assert sick(fleet)["n0"] == FATAL
+    assert faults_seen_by_jobs(fleet)["n0"] == FATAL
 
 
 def test_a_fatal_fault_reaches_jobs_despite_a_plain_cordon() -> None:
     fleet = Fleet()
-    fleet.ask(cordon_node, DesiredNodeState.CORDONED)
+    fleet.operator_request(cordon_node, DesiredNodeState.CORDONED)
     fleet.report(fatal_fault())
-    assert sick(fleet) == {"n0": FATAL}
+    assert faults_seen_by_jobs(fleet) == {"n0": FATAL}
 
 
 def test_a_drain_becomes_fatal_with_a_later_fault() -> None:
     fleet = Fleet()
     port = replace(fault(kind="InfinibandDown"), message="mlx5_0 is down", since=0)
     fleet.report(port)
-    assert sick(fleet) == {"n0": NodeFault("mlx5_0 is down")}
+    assert faults_seen_by_jobs(fleet) == {"n0": NodeFault("mlx5_0 is down")}
     fleet.report(port, fatal_fault())
-    assert sick(fleet) == {"n0": FATAL}
+    assert faults_seen_by_jobs(fleet) == {"n0": FATAL}
 
 
 def test_a_fault_that_a_person_overruled_stops_no_job() -> None:
     fleet = Fleet()
     fleet.report(fatal_fault())
-    fleet.ask(uncordon_node, True)
-    assert sick(fleet) == {}
+    fleet.operator_request(uncordon_node, True)
+    assert faults_seen_by_jobs(fleet) == {}
 
 
 def test_a_fault_is_named_by_its_real_xid() -> None:
@@ -66,13 +66,13 @@ def test_a_check_that_left_out_a_gpu_brings_no_node_back() -> None:
     fleet = Fleet(gpus=8)
     fleet.report(fatal_fault())
     fleet.report()
-    fleet.checked(GPU_BUSY)
+    fleet.finish_check(GPU_BUSY)
     assert fleet.cordoned == ["n0"]
-    fleet.look(RETRY_S)
-    fleet.checked(GPU_BUSY)
+    fleet.run_pass(RETRY_S)
+    fleet.finish_check(GPU_BUSY)
     assert [condition.type for condition in fleet.n0.conditions] == ["CheckIncomplete"]
-    fleet.look(2 * RETRY_S)
-    fleet.checked(PASSED)
+    fleet.run_pass(2 * RETRY_S)
+    fleet.finish_check(PASSED)
     assert fleet.cordoned == []
 
 
@@ -80,21 +80,21 @@ def test_gpus_that_a_job_held_are_checked_before_the_next_job() -> None:
     fleet = Fleet(gpus=8)
     fleet.busy.add("n0")
     for job in ("job-a", "job-a"):
-        fleet.look(RETRY_S)
+        fleet.run_pass(RETRY_S)
         fleet.blame(job)
-        fleet.checked(GPU_BUSY)
+        fleet.finish_check(GPU_BUSY)
     assert (fleet.n0.pending_check, fleet.n0.conditions) == (None, [])
     fleet.busy.clear()
-    fleet.look()
+    fleet.run_pass()
     assert is_blocking_jobs(fleet.n0, fleet.now)
 
 
 def test_a_crash_soon_after_a_check_gets_its_check_later() -> None:
     fleet = Fleet()
-    fleet.look()
+    fleet.run_pass()
     fleet.blame("job-a")
     assert fleet.n0.pending_check is None
-    fleet.look(RETRY_S)
+    fleet.run_pass(RETRY_S)
     assert fleet.n0.pending_check is not None
 
 
@@ -112,55 +112,57 @@ def test_no_reboot_is_advised_while_a_job_holds_the_node() -> None:
 DRILLED_JOB = "job-1"
 
 
-def drilled(size: int = 3) -> Fleet:
+def fleet_in_gpu_drill(size: int = 3) -> Fleet:
     fleet = Fleet(size)
     fleet.busy.add("n0")
-    fleet.ask(lambda change, _reason: start_drill(change, DRILLED_JOB))
-    fleet.report(*PLAYED)
+    fleet.operator_request(lambda change, _reason: start_drill(change, DRILLED_JOB))
+    fleet.report(*DRILL_CONDITIONS)
     return fleet
 
 
 def test_the_drill_is_a_fatal_xid_that_needs_no_repair() -> None:
-    fleet = drilled()
-    assert sick(fleet) == {"n0": NodeFault("GPU 0 stopped working, and needs a reboot (XID 79) (drill)", True, "gpu", DRILLED_JOB)}
+    fleet = fleet_in_gpu_drill()
+    assert faults_seen_by_jobs(fleet) == {
+        "n0": NodeFault("GPU 0 stopped working, and needs a reboot (XID 79) (drill)", True, "gpu", DRILLED_JOB)
+    }
     assert not fleet.n0.needs_repair
     assert fleet.advice.remedy is None
 
 
 def test_the_drill_ends_when_the_jobs_have_left_and_leaves_no_mark() -> None:
-    fleet = drilled()
-    fleet.look(DRILL_MIN_S)
+    fleet = fleet_in_gpu_drill()
+    fleet.run_pass(DRILL_MIN_S)
     assert fleet.n0.drill_at is not None
     fleet.busy.clear()
-    fleet.look()
+    fleet.run_pass()
     assert (fleet.n0.drill_at, fleet.n0.pending_check) == (None, None)
     fleet.report()
     assert (fleet.cordoned, fleet.n0.returns, fleet.n0.pending_check) == ([], (), None)
 
 
 def test_the_drill_ends_although_a_job_stays() -> None:
-    fleet = drilled()
-    fleet.look(DRILL_MAX_S)
+    fleet = fleet_in_gpu_drill()
+    fleet.run_pass(DRILL_MAX_S)
     assert fleet.n0.drill_at is None
 
 
 def test_a_clear_ends_the_drill() -> None:
-    fleet = drilled()
-    fleet.ask(request_clear)
+    fleet = fleet_in_gpu_drill()
+    fleet.operator_request(request_clear)
     assert fleet.n0.drill_at is None
 
 
 def test_drills_do_not_trip_the_breaker() -> None:
-    fleet = drilled(4)
+    fleet = fleet_in_gpu_drill(4)
     fleet.report(fault(), name="n1")
     assert fleet.alarms.breaker_since is None
 
 
 def test_a_real_fault_during_the_drill_still_needs_a_check() -> None:
-    fleet = drilled()
-    fleet.report(fault("cordon"), *PLAYED)
+    fleet = fleet_in_gpu_drill()
+    fleet.report(fault("cordon"), *DRILL_CONDITIONS)
     fleet.busy.clear()
-    fleet.look(DRILL_MIN_S)
+    fleet.run_pass(DRILL_MIN_S)
     fleet.report()
     assert fleet.cordoned == ["n0"]
     assert fleet.n0.pending_check.level is CheckLevel.LOAD

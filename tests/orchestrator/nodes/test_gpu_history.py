@@ -9,14 +9,14 @@ import pytest
 from orchestrator.jobs.store.sql_store import SqlStore
 from orchestrator.nodes.rules.plan import NodePlan, NodePlanInput, plan_nodes
 from tests.orchestrator import make
-from tests.orchestrator.database.placed_jobs import DONE, NODES, Placed, sheet
+from tests.orchestrator.database.placed_jobs import DONE, NODES, PlacedJob, sheet
 from tests.orchestrator.database.values import FENCE
 from workers.contract.health import GpuUsage, Usage
 
 
 @pytest.mark.slow
 def test_a_history_skips_absurd_readings_and_ends_with_its_owner(store: SqlStore) -> None:
-    placed = Placed(store)
+    placed = PlacedJob(store)
     world = NodePlanInput({}, NODES, store.nodes.alarms())
     store.nodes.save(plan_nodes(world, make.NOW), FENCE)
     readings = (40.0, math.nan, math.inf, -1.0, 1e300)

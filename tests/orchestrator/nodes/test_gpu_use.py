@@ -20,11 +20,13 @@ from workers.contract.messages import RankReport, RankState
         pytest.param(2, 4, ("1", "3"), [1, 3], id="numbers"),
         pytest.param(1, 4, ("GPU-2a",), [2], id="the start of a UUID"),
         pytest.param(4, 4, (), [0, 1, 2, 3], id="the whole machine needs no names"),
-        pytest.param(2, 2, (), [], id="a part of the machine does"),
+        pytest.param(2, 2, (), [], id="a part of the machine needs names"),
         pytest.param(2, 5, ("1", "3"), [], id="a GPU has disappeared"),
     ],
 )
-def test_the_gpus_of_a_job(held: int, offered: int, names: tuple[str, ...], expected: list[int]) -> None:
+def test_gpus_are_attributed_to_a_job_only_if_they_can_be_identified(
+    held: int, offered: int, names: tuple[str, ...], expected: list[int]
+) -> None:
     rank = RankReport(0, 0, "n1", 0, 0, 1, RankState.LAUNCHED, node_gpus=names)
     running = replace(attempt(ranks=(rank,)), gpus_per_node=held)
     world = ClusterView((), {running.job_id: running}, {}, (node("n1", gpus=offered),))

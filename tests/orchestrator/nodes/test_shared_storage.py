@@ -35,7 +35,9 @@ SHARED, NOT_SHARED, UNTESTED = ((*PASSED, CheckResult("shared_storage", CheckSta
         pytest.param("memory://bucket", "memory://another", False, "skipped", id="jobs may bring a login"),
     ],
 )
-def test_the_result_of_the_check(tmp_path: Path, storage: str, mount: str, is_built_in: bool, status: str) -> None:
+def test_the_check_fails_only_if_the_node_itself_lacks_the_storage(
+    tmp_path: Path, storage: str, mount: str, is_built_in: bool, status: str
+) -> None:
     (tmp_path / MARKERS_FOLDER).mkdir()
     check = SharedStorageCheck(storage.format(tmp_path), lambda _, __, nonce: respond(mount.format(tmp_path), nonce), is_built_in)
     assert check.run("n0").status == status
@@ -51,7 +53,7 @@ def unmounted() -> Fleet:
     """Two jobs could not start on n0, and its check has found out why."""
     fleet = Fleet()
     fleet.blame("a", "b", cause="cannot_start")
-    fleet.checked(NOT_SHARED)
+    fleet.finish_check(NOT_SHARED)
     return fleet
 
 
@@ -64,7 +66,7 @@ def test_a_node_without_the_storage_gets_no_job(unmounted: Fleet) -> None:
 def test_a_read_only_mount_is_one_condition() -> None:
     fleet = Fleet()
     fleet.blame("a", cause="cannot_start")
-    fleet.checked((CheckResult("storage", CheckStatus.FAILED, "read-only"), *NOT_SHARED))
+    fleet.finish_check((CheckResult("storage", CheckStatus.FAILED, "read-only"), *NOT_SHARED))
     assert [condition.type for condition in fleet.n0.conditions] == ["StorageNotShared"]
 
 
@@ -80,12 +82,14 @@ def test_a_lost_mount_leaves_no_strike(unmounted: Fleet) -> None:
 
 
 @pytest.mark.parametrize(("results", "takes_jobs"), [(SHARED, True), (NOT_SHARED, False), (UNTESTED, False)])
-def test_it_is_checked_each_minute_until_it_passes(unmounted: Fleet, results: tuple[CheckResult, ...], takes_jobs: bool) -> None:
+def test_a_missing_mount_is_checked_each_minute_until_it_passes(
+    unmounted: Fleet, results: tuple[CheckResult, ...], takes_jobs: bool
+) -> None:
     for _ in range(3):
-        unmounted.look(RETRY_S)
-        unmounted.checked(NOT_SHARED)
-    unmounted.look(RETRY_S)
-    unmounted.checked(results)
+        unmounted.run_pass(RETRY_S)
+        unmounted.finish_check(NOT_SHARED)
+    unmounted.run_pass(RETRY_S)
+    unmounted.finish_check(results)
     assert unmounted.n0.takes_jobs == takes_jobs
 
 
@@ -93,14 +97,14 @@ def test_a_new_mount_is_checked_at_once_also_beside_a_job() -> None:
     fleet = Fleet()
     fleet.busy = {"n0"}
     fleet.reports["n0"] = replace(fleet.reports["n0"], storage_mount="another")
-    fleet.look()
+    fleet.run_pass()
     assert fleet.n0.pending_check.level == "quick"
 
 
 def test_it_is_an_alarm_if_no_node_has_the_storage() -> None:
     fleet = Fleet(1)
     fleet.blame("a", cause="cannot_start")
-    fleet.checked(NOT_SHARED)
+    fleet.finish_check(NOT_SHARED)
     assert fleet.reasons[-1] == "NoNodeLeft"
 
 

@@ -23,14 +23,14 @@ def test_restarts_are_not_losses_whatever_the_server_sees_of_them(seen: tuple[No
         old = fleet.nodes["n0"]
         for state in seen:
             fleet.nodes["n0"] = replace(old, state=state, shuts_down=True)
-            fleet.look()
-            assert (fleet.advice.status, fleet.look().changes) == ("drained", [])
+            fleet.run_pass()
+            assert (fleet.advice.status, fleet.run_pass().changes) == ("drained", [])
         fleet.nodes["n0"] = replace(old, id=f"start{start}", stopped_ids=(old.id,))
-        fleet.look()
+        fleet.run_pass()
     assert fleet.reasons == ["NodeShutdown", "NodeJoined"] * 4
     assert (fleet.advice.status, fleet.n0.losses, fleet.n0.conditions, fleet.notified) == ("healthy", (), [], [])
     fleet.nodes["n0"] = replace(fleet.nodes["n0"], state=NodeState.UNREACHABLE)
-    fleet.look()
+    fleet.run_pass()
     assert fleet.reasons[-1] == "NodeLost"
 
 

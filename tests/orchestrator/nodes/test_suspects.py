@@ -52,10 +52,11 @@ def test_what_gives_a_strike(incident: dict[str, Any], strike: bool) -> None:
         (3, "aaa", 0.01, "node_lost", "healthy"),
     ],
 )
-def test_when_strikes_cordon(size: int, jobs: str, apart_days: float, cause: str, status: str) -> None:
+def test_repeated_strikes_within_a_day_warn_or_cordon(size: int, jobs: str, apart_days: float, cause: str, status: str) -> None:
+    """Each letter of ``jobs`` is one failure of that job on n0."""
     fleet = Fleet(size)
     for job in jobs:
-        fleet.look(apart_days * DAY)
+        fleet.run_pass(apart_days * DAY)
         fleet.blame(job, cause=cause)
     assert (fleet.advice.status, fleet.reasons.count("Strike")) == (status, len(jobs))
 
@@ -65,22 +66,22 @@ def in_check() -> Fleet:
     """One job has crashed three times on n0, which now gets a check under load."""
     fleet = Fleet()
     fleet.blame(*"aaa", cause="hardware")
-    fleet.look(PROBATION_S - 1)
+    fleet.run_pass(PROBATION_S - 1)
     assert fleet.n0.pending_check is None
-    fleet.look()
+    fleet.run_pass()
     assert (fleet.n0.pending_check.level, fleet.cordoned) == ("load", [])
     return fleet
 
 
 @pytest.mark.parametrize(("results", "status"), [(PASSED, "healthy"), (FAILED, "cordoned"), (UNKNOWN, "warning")])
 def test_a_check_under_load_settles_one_jobs_suspicion(in_check: Fleet, results: Any, status: str) -> None:
-    in_check.checked(results)
+    in_check.finish_check(results)
     assert (in_check.advice.status, in_check.n0.pending_check) == (status, None)
 
 
 def test_a_replacement_ends_the_check_of_a_suspect(in_check: Fleet) -> None:
     in_check.busy = {"n0"}
-    in_check.look()
+    in_check.run_pass()
     assert in_check.n0.pending_check is None
 
 
@@ -96,7 +97,7 @@ def test_jobs_that_fail_everywhere_cordon_nothing() -> None:
 def test_suspicion_cordons_at_most_a_quarter_of_the_nodes(size: int, cordoned: int) -> None:
     fleet = Fleet(size)
     fleet.incidents = [failure(f"{job}-{name}", blamed_node=name) for job in "abc" for name in fleet.nodes]
-    fleet.look()
+    fleet.run_pass()
     assert len(fleet.cordoned) == cordoned
 
 
@@ -105,29 +106,29 @@ def test_a_suspect_returns_without_its_strikes(by: str) -> None:
     fleet = Fleet()
     fleet.blame(*"abc")
     assert "in 10 min" in fleet.advice.next_step
-    fleet.look(PROBATION_S - 1)
+    fleet.run_pass(PROBATION_S - 1)
     assert fleet.n0.pending_check is None
     if by == "time":
-        fleet.look()
-        fleet.checked(PASSED)
+        fleet.run_pass()
+        fleet.finish_check(PASSED)
     else:
-        fleet.ask(operator_requests.uncordon_node, False)
+        fleet.operator_request(operator_requests.uncordon_node, False)
     fleet.blame("c")
     assert (fleet.advice.status, fleet.now - fleet.advice.since <= 2) == ("healthy", True)
 
 
 @pytest.mark.parametrize(("restarting", "cordoned"), [(["n0"], ["n0"]), (["n0", "n1", "n2"], [])], ids=["one node", "all of Ray"])
-def test_three_restarts_in_ten_minutes(restarting: list[str], cordoned: list[str]) -> None:
+def test_three_restarts_in_ten_minutes_cordon_a_node_unless_all_nodes_restart(restarting: list[str], cordoned: list[str]) -> None:
     fleet = Fleet()
     for start in range(3):
         assert not fleet.cordoned
         fleet.nodes |= {name: replace(fleet.nodes[name], id=f"{name}-{start}") for name in restarting}
-        fleet.look(200)
+        fleet.run_pass(200)
     assert fleet.cordoned == cordoned
 
 
 def test_a_sweep_of_one_crashing_program_cordons_nothing() -> None:
     fleet = Fleet()
     fleet.incidents = [failure(f"{job}-{name}", blamed_node=name) for job in "abc" for name in fleet.nodes]
-    fleet.look(bundles={incident.job_id: "the same" for incident in fleet.incidents})
+    fleet.run_pass(bundles={incident.job_id: "the same" for incident in fleet.incidents})
     assert not fleet.cordoned

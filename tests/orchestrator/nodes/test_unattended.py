@@ -18,7 +18,7 @@ from tests.orchestrator.nodes.fleet import PASSED, Fleet, fault
 
 def restart(fleet: Fleet, name: str) -> None:
     fleet.nodes[name] = replace(fleet.nodes[name], id=f"{name} at {fleet.now}")
-    fleet.look(10)
+    fleet.run_pass(10)
 
 
 @pytest.mark.parametrize(("size", "nodes"), [(3, 2), (3, 3), (4, 2), (4, 3)])
@@ -36,9 +36,9 @@ def test_a_flapping_node_is_checked_at_once_if_a_job_needs_it(nodes: int, state:
     fleet = Fleet(4)
     for _ in range(3):
         restart(fleet, "n0")
-    fleet.checked(PASSED)  # the quick one after its restart
+    fleet.finish_check(PASSED)  # the quick one after its restart
     fleet.jobs = [job(spec=spec(resources={"nodes": nodes}))]
-    fleet.look()
+    fleet.run_pass()
     assert fleet.n0.quarantine_state == state
 
 
@@ -49,8 +49,8 @@ def test_a_node_returns_however_often_it_was_sick(nodes: int, wait_s: float) -> 
     for _ in range(2 * MAX_RETURNS):
         fleet.report(fault())
         fleet.report()
-        fleet.look(wait_s)
-        fleet.checked(PASSED)
+        fleet.run_pass(wait_s)
+        fleet.finish_check(PASSED)
         assert not fleet.cordoned
 
 
@@ -59,9 +59,9 @@ def test_the_breaker_resets_itself_once_all_nodes_are_well() -> None:
     for conditions in ([fault()], []):
         for name in ("n0", "n1"):
             fleet.report(*conditions, name=name)
-    fleet.look(DAY, checked={"n0": PASSED, "n1": PASSED})
+    fleet.run_pass(DAY, checked={"n0": PASSED, "n1": PASSED})
     assert fleet.alarms.breaker_since is not None
-    fleet.look(BREAKER_CALM_S)
+    fleet.run_pass(BREAKER_CALM_S)
     assert (fleet.alarms.breaker_since, fleet.reasons[-1]) == (None, "BreakerReset")
 
 
@@ -69,10 +69,10 @@ def test_a_node_that_a_job_avoids_only_warns_until_a_check_passes() -> None:
     fleet = Fleet(5)
     history = NodeHistory(avoided_nodes=(AvoidedNode("n0", fleet.now, NodeTrouble.SLOWNESS),))
     fleet.jobs = [job(scheduling=SchedulingStatus(node_history=history))]
-    fleet.look()
+    fleet.run_pass()
     assert fleet.advice.status == "warning"
-    fleet.look(PROBATION_S)
+    fleet.run_pass(PROBATION_S)
     assert fleet.n0.pending_check.level == "load"
-    fleet.checked(PASSED)
-    fleet.look()
+    fleet.finish_check(PASSED)
+    fleet.run_pass()
     assert fleet.advice.status == "healthy"

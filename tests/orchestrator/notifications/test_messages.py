@@ -18,7 +18,7 @@ from orchestrator.jobs.rules.plan import plan_jobs
 from orchestrator.notifications.rules import NoticeEvent, Notification, NotificationTarget, build_job_notifications, url_problem
 from tests.orchestrator.database.values import incident
 from tests.orchestrator.decisions import running
-from tests.orchestrator.make import NOW, ROOTS, attempt, node, seen
+from tests.orchestrator.make import NOW, ROOTS, attempt, group_view, node
 from workers.contract.messages import GroupPhase
 
 RECOVERING = {"state": JobState.RECOVERING, "reason": "Recovering"}
@@ -42,18 +42,18 @@ def test_an_end_is_reported_once_and_without_the_output(state: JobState, reason:
 
 
 @pytest.mark.parametrize(
-    ("minutes", "reported"),
+    ("facts_by_minute", "reported_minutes"),
     [
         pytest.param({0: RECOVERING, 9: RECOVERING, 10: RECOVERING, 11: RECOVERING, 200: RECOVERING}, [10], id="once per pause"),
         pytest.param({0: {"unreachable_since": NOW}, 10: {"unreachable_since": NOW}}, [10], id="unreachable"),
         pytest.param({0: RECOVERING, 10: QUEUED | {"open_incidents": (incident(running()),)}}, [10], id="no nodes after a failure"),
         pytest.param({0: RECOVERING, 4: RECOVERING | {"step": 3}, 5: {"step": 3}, 10: {"step": 3}}, [10], id="no step after a restore"),
-        pytest.param({0: RECOVERING, 5: {"step": 6}, 10: RECOVERING | {"step": 6}}, [], id="a step ends it"),
+        pytest.param({0: RECOVERING, 5: {"step": 6}, 10: RECOVERING | {"step": 6}}, [], id="a step ends the pause"),
         pytest.param({0: RECOVERING | {"step": None}, 1: {"step": None}, 30: {"step": None}}, [], id="a script without steps"),
         pytest.param({0: BUSY | {"step": None}, 30: {"step": None}}, [], id="busy without steps"),
         pytest.param({0: BUSY, 1: {"step": 6}, 30: {"step": 6}}, [], id="a short evaluation"),
         pytest.param({0: BUSY, 10: {}}, [10], id="a long evaluation"),
-        pytest.param({m: BUSY | {"longest_pause": 900.0} for m in (0, 29, 30)}, [30], id="as long as usual"),
+        pytest.param({m: BUSY | {"longest_pause": 900.0} for m in (0, 29, 30)}, [30], id="a job whose pauses are usually long"),
         pytest.param({0: NO_STORAGE, 10: NO_STORAGE, 99: NO_STORAGE}, [10], id="no storage for the last save"),
         pytest.param({0: NO_STORAGE, 10: NO_STORAGE | {"stop": Stop(StopCause.SUSPEND)}}, [10], id="no storage for a suspend"),
         pytest.param({0: QUEUED, 99: QUEUED}, [], id="in the queue"),
@@ -64,23 +64,25 @@ def test_an_end_is_reported_once_and_without_the_output(state: JobState, reason:
         ),
     ],
 )
-def test_long_pauses(minutes: dict[int, dict[str, Any]], reported: list[int]) -> None:
+def test_a_long_pause_in_training_is_reported_at_most_once_an_hour(
+    facts_by_minute: dict[int, dict[str, Any]], reported_minutes: list[int]
+) -> None:
     usual, found = running(step=5, message="private output"), []
     pause = usual.pause
-    for minute, facts in minutes.items():
+    for minute, facts in facts_by_minute.items():
         job = replace(usual, pause=pause, **{name: value for name, value in facts.items() if name != "event"})
         events = (JobEvent(job.id, NOW, "LongPause", "rank 0 has been in private()", "attempt-1", 1),) * ("event" in facts)
         decision = watch_pause(JobUpdate(job, None, events, changed=False), NOW + 60 * minute)
         assert decision.changed == (decision.job.pause != pause)
         pause = decision.job.pause
         found += [(minute, notification.event, "private" in notification.text) for notification in build_job_notifications(decision)]
-    assert found == [(minute, "LongPause", False) for minute in reported]
+    assert found == [(minute, "LongPause", False) for minute in reported_minutes]
 
 
 def test_the_plan_watches_pauses() -> None:
     job = running()
     for now in (NOW, NOW + 600):
-        world = ClusterView((job,), {job.id: attempt()}, {(job.id, 1): seen(GroupPhase.RECOVERING)}, (node("n1"),))
+        world = ClusterView((job,), {job.id: attempt()}, {(job.id, 1): group_view(GroupPhase.RECOVERING)}, (node("n1"),))
         (decision,) = plan_jobs(world, now, ROOTS).updates
         job = decision.job
     assert "no progress for 10 min" in build_job_notifications(decision)[0].text

@@ -18,7 +18,7 @@ from orchestrator.nodes.model.records import DAY
 from orchestrator.notifications.rules import Notification, NotificationTarget
 from orchestrator.notifications.store import add_notifications
 from tests.orchestrator.database.values import FENCE, T0, full_step, new_job, submitted
-from tests.orchestrator.nodes.fleet import ask_about
+from tests.orchestrator.nodes.fleet import plan_needing_action
 from workers.contract.messages import NodePlace
 
 
@@ -60,7 +60,7 @@ def used_nodes(store: SqlStore) -> None:
 @pytest.mark.usefixtures("used_nodes")
 @pytest.mark.parametrize(("at", "also"), [(T0 + 60, {"ran": ["gpu-01", "gpu-07"]}), (T0 + DAY, {})])
 def test_a_node_concerns_the_projects_that_have_just_used_it(store: SqlStore, at: float, also: dict[str, list[str]]) -> None:
-    store.nodes.save(ask_about("gpu-01", "gpu-02", "gpu-07", at=at), FENCE)
+    store.nodes.save(plan_needing_action("gpu-01", "gpu-02", "gpu-07", at=at), FENCE)
     assert received(store) == {"*": ["gpu-01", "gpu-02", "gpu-07"]} | also
 
 
@@ -68,7 +68,7 @@ def test_a_node_concerns_the_projects_that_have_just_used_it(store: SqlStore, at
 def test_a_target_learns_only_the_names_of_its_own_jobs(store: SqlStore) -> None:
     other = replace(new_job(2, project="idle"), name="secret")
     store.save_update(replace(full_step(store.add_job(other, submitted(other), None, "")[0]), checkpoints=()), FENCE)
-    store.nodes.save(ask_about("gpu-07", at=T0 + 60), FENCE)
+    store.nodes.save(plan_needing_action("gpu-07", at=T0 + 60), FENCE)
     texts = {target.name: store.outbox.pending(target)[0].text for target in store.outbox.targets()}
     assert {name: "secret" in text for name, text in texts.items()} == {"*": True, "idle": True, "ran": False}
 

@@ -29,14 +29,14 @@ def need(gpus: int, **resources: Any) -> NodeRequirements:
 
 
 def wants(name: str, gpus: int = 8, nodes: int = 1, gpu_type: str | None = None, **facts: Any) -> PlacementRequest:
-    """By default it can resume, and is older than the holders."""
+    """Return a waiting job. By default it is preemptible, and older than the running jobs."""
     return PlacementRequest(
         id=name, requirements=need(gpus, gpu_type=gpu_type), nodes=nodes, **{"min_nodes": nodes, "preemptible": True} | facts
     )
 
 
 def holds(name: str, nodes: str, gpus: int = 8, **facts: Any) -> RunningJob:
-    """``nodes``: one digit for each."""
+    """Return a running job. ``nodes`` has one digit for each node that it holds."""
     return RunningJob(id=name, requirements=need(gpus), nodes=tuple(nodes), **{"created_at": 10.0, "preemptible": True} | facts)
 
 

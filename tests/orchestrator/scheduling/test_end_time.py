@@ -18,11 +18,11 @@ def sheet(steps: int, **seconds: float) -> Timesheet:
     return Timesheet({Bucket(name): value for name, value in seconds.items()}, steps=steps + 1)
 
 
-ONE_PER_SECOND = JobPace().after(1, 2, sheet(100, startup=500, first_step=60, productive=70, data_wait=20, between_steps=10))
+ONE_STEP_PER_S = JobPace().after(1, 2, sheet(100, startup=500, first_step=60, productive=70, data_wait=20, between_steps=10))
 
 
 def running(goal: int | None = 1000, name: str = "a", **changes: Any) -> Job:
-    facts = {"spec": spec(success={"steps": goal}), "step": 100, "pace": ONE_PER_SECOND, "attempt": 1, "started_at": NOW} | changes
+    facts = {"spec": spec(success={"steps": goal}), "step": 100, "pace": ONE_STEP_PER_S, "attempt": 1, "started_at": NOW} | changes
     return job(facts.pop("state", JobState.RUNNING), name, **facts)
 
 
@@ -30,9 +30,9 @@ def running(goal: int | None = 1000, name: str = "a", **changes: Any) -> Job:
     ("given", "seconds"),
     [
         (running(), 900),
-        (running(pace=ONE_PER_SECOND.after(2, 2, sheet(100, productive=100, recovery=15, repeated_steps=5))), 990),
+        (running(pace=ONE_STEP_PER_S.after(2, 2, sheet(100, productive=100, recovery=15, repeated_steps=5))), 990),
         (running(spec=spec(success={"steps": 1000}, timeouts={"run_hours": 0.1})), 360),
-        (running(100_100, pace=ONE_PER_SECOND.after(2, 0, sheet(0, recovery=600))), 106_000),
+        (running(100_100, pace=ONE_STEP_PER_S.after(2, 0, sheet(0, recovery=600))), 106_000),
         (running(None), None),
         (running(50), None),
         (running(10**9), None),
@@ -42,7 +42,7 @@ def running(goal: int | None = 1000, name: str = "a", **changes: Any) -> Job:
         (running(state=JobState.SUSPENDED), None),
     ],
 )
-def test_the_end(given: Job, seconds: float | None) -> None:
+def test_the_end_is_estimated_only_for_a_training_job_with_a_goal_and_a_pace(given: Job, seconds: float | None) -> None:
     at = estimated_end(given, NOW)
     assert (at and round(at - NOW)) == seconds
 
@@ -57,4 +57,4 @@ def test_the_pace_follows_a_change_of_speed_or_size() -> None:
 
 
 def test_an_older_timesheet_changes_nothing() -> None:
-    assert ONE_PER_SECOND.after(1, 2, sheet(10, productive=10)) == ONE_PER_SECOND
+    assert ONE_STEP_PER_S.after(1, 2, sheet(10, productive=10)) == ONE_STEP_PER_S

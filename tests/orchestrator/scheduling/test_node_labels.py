@@ -14,7 +14,7 @@ from orchestrator.nodes.model.node import RAY_GPU_TYPE, DesiredNodeState, Node, 
 from orchestrator.scheduling.model import JobPlacement
 from orchestrator.scheduling.rules.queue import decide_queue
 from orchestrator.scheduling.rules.requests import list_node_capacities
-from tests.orchestrator.decisions import answers_on
+from tests.orchestrator.decisions import schedule_on
 from tests.orchestrator.make import NOW, job, node, spec
 
 
@@ -43,7 +43,7 @@ def test_a_name_matches_whole_words(wanted: str, reported: str, matches: bool) -
     assert matches_gpu_type(wanted, reported) is matches
 
 
-def want(name: str = "a", nodes: int = 1, **resources: Any) -> Job:
+def gpu_job(name: str = "a", nodes: int = 1, **resources: Any) -> Job:
     return job(id=name, spec=spec(resources={"nodes": nodes, "gpus_per_node": 1} | resources))
 
 
@@ -59,33 +59,33 @@ def cluster(*texts: str) -> list[Node]:
 
 def placed(jobs: list[Job], nodes: list[Node], avoided: str = "") -> list[str]:
     """Return the digits of each job's nodes, or its reason to wait."""
-    answers = answers_on(jobs, list_node_capacities(nodes, (), {}), avoided).values()
+    answers = schedule_on(jobs, list_node_capacities(nodes, (), {}), avoided).values()
     return ["".join(place.node_id for place in a.nodes) if isinstance(a, JobPlacement) else str(a.reason) for a in answers]
 
 
-ROOM, NODES, BOTH = "WaitingForRoom", "WaitingForNodes", ["H100", "H200"]
+NO_ROOM, NO_NODES, BOTH = "WaitingForRoom", "WaitingForNodes", ["H100", "H200"]
 RACKS = ("- rack=a", "- rack=b", "- rack=b", "- rack=c", "- rack=c", "- rack=c")
 PLACEMENTS: dict[str, tuple[Job, tuple[str, ...], str]] = {
-    "the type that it names": (want(gpu_type="a10"), ("A100", "-", "A10"), "2"),
-    "the operator's type wins": (want(gpu_type="H100"), ("H100 gpu_type=A100", "A100 gpu_type=H100"), "1"),
-    "no such type": (want(gpu_type="B200"), ("A100",), NODES),
-    "its type is busy": (want(gpu_type="H100"), ("A100", "H100 busy"), ROOM),
-    "any type, but one": (want(nodes=2), ("A100", "H100", "H100"), "12"),
-    "too few of each type": (want(nodes=2), ("A100", "H100", "-"), NODES),
-    "too few of one type are free": (want(nodes=2), ("A100", "H100", "H100 busy"), ROOM),
-    "unknown types count as one": (want(nodes=2), ("-", "H100", "-"), "02"),
-    "without GPUs, types do not matter": (want(nodes=2, gpus_per_node=0), ("A100", "H100"), "01"),
-    "one name does not mix variants": (want(nodes=2, gpu_type="A100"), ("A100-40GB", "A100-80GB"), NODES),
-    "nor does one name, twice": (want(nodes=2, gpu_type=["A100", "a100"]), ("A100-40GB", "A100-80GB"), NODES),
-    "a list allows a mix": (want(nodes=2, gpu_type=BOTH), ("A100", "H100", "H200"), "12"),
-    "but prefers one type": (want(nodes=2, gpu_type=BOTH), ("H100", "H200", "H200"), "12"),
-    "a list without a mix": (want(nodes=2, gpu_type=BOTH, same_label="gpu_type"), ("H100", "H200"), NODES),
-    "all labels": (want(node_labels={"pool": "spot", "rack": "a"}), ("- pool=spot", "- pool=own rack=a", "- pool=spot rack=a"), "2"),
-    "one rack": (want(nodes=2, same_label="rack"), RACKS, "12"),
-    "with room for its spare": (want(nodes=2, same_label="rack", spare_nodes=1), RACKS, "34"),
-    "or without": (want(nodes=2, same_label="rack", spare_nodes=2), RACKS, "12"),
-    "nodes without a rack are in none": (want(nodes=2, same_label="rack"), ("-", "-"), NODES),
-    "one rack and one type": (want(nodes=2, same_label="rack"), ("A100 rack=a", "H100 rack=a", "H100 rack=b", "H100 rack=b"), "23"),
+    "the type that it names": (gpu_job(gpu_type="a10"), ("A100", "-", "A10"), "2"),
+    "the operator's type wins": (gpu_job(gpu_type="H100"), ("H100 gpu_type=A100", "A100 gpu_type=H100"), "1"),
+    "no such type": (gpu_job(gpu_type="B200"), ("A100",), NO_NODES),
+    "its type is busy": (gpu_job(gpu_type="H100"), ("A100", "H100 busy"), NO_ROOM),
+    "all nodes have the same type": (gpu_job(nodes=2), ("A100", "H100", "H100"), "12"),
+    "too few of each type": (gpu_job(nodes=2), ("A100", "H100", "-"), NO_NODES),
+    "too few of one type are free": (gpu_job(nodes=2), ("A100", "H100", "H100 busy"), NO_ROOM),
+    "unknown types count as one": (gpu_job(nodes=2), ("-", "H100", "-"), "02"),
+    "without GPUs, types do not matter": (gpu_job(nodes=2, gpus_per_node=0), ("A100", "H100"), "01"),
+    "one name does not mix variants": (gpu_job(nodes=2, gpu_type="A100"), ("A100-40GB", "A100-80GB"), NO_NODES),
+    "one name in two spellings does not mix variants": (gpu_job(nodes=2, gpu_type=["A100", "a100"]), ("A100-40GB", "A100-80GB"), NO_NODES),
+    "a list allows a mix": (gpu_job(nodes=2, gpu_type=BOTH), ("A100", "H100", "H200"), "12"),
+    "a list prefers one type": (gpu_job(nodes=2, gpu_type=BOTH), ("H100", "H200", "H200"), "12"),
+    "a list without a mix": (gpu_job(nodes=2, gpu_type=BOTH, same_label="gpu_type"), ("H100", "H200"), NO_NODES),
+    "all labels": (gpu_job(node_labels={"pool": "spot", "rack": "a"}), ("- pool=spot", "- pool=own rack=a", "- pool=spot rack=a"), "2"),
+    "one rack": (gpu_job(nodes=2, same_label="rack"), RACKS, "12"),
+    "a rack with room for the spare": (gpu_job(nodes=2, same_label="rack", spare_nodes=1), RACKS, "34"),
+    "no rack has room for the spares": (gpu_job(nodes=2, same_label="rack", spare_nodes=2), RACKS, "12"),
+    "nodes without a rack are in none": (gpu_job(nodes=2, same_label="rack"), ("-", "-"), NO_NODES),
+    "one rack and one type": (gpu_job(nodes=2, same_label="rack"), ("A100 rack=a", "H100 rack=a", "H100 rack=b", "H100 rack=b"), "23"),
 }
 
 
@@ -96,31 +96,34 @@ def test_where_a_job_starts(case: str) -> None:
 
 
 def test_a_retry_prefers_a_rack_without_the_suspect() -> None:
-    assert placed([want(nodes=2, same_label="rack")], cluster(*RACKS), avoided="1") == ["34"]
-    assert placed([want(nodes=3, same_label="rack")], cluster(*RACKS), avoided="3") == ["453"]
+    assert placed([gpu_job(nodes=2, same_label="rack")], cluster(*RACKS), avoided="1") == ["34"]
+    assert placed([gpu_job(nodes=3, same_label="rack")], cluster(*RACKS), avoided="3") == ["453"]
 
 
 @pytest.mark.parametrize(
     ("first", "nodes", "expected"),
     [
-        (want(nodes=2, gpu_type="H100"), ("H100 busy", "H100", "A100"), [ROOM, "2", ROOM]),
-        (want(nodes=2, same_label="rack"), ("- rack=a busy", "- rack=a", "- rack=b"), [ROOM, "2", ROOM]),
-        (want(nodes=2), ("H100", "A100"), [NODES, "0", "1"]),
+        (gpu_job(nodes=2, gpu_type="H100"), ("H100 busy", "H100", "A100"), [NO_ROOM, "2", NO_ROOM]),
+        (gpu_job(nodes=2, same_label="rack"), ("- rack=a busy", "- rack=a", "- rack=b"), [NO_ROOM, "2", NO_ROOM]),
+        (gpu_job(nodes=2), ("H100", "A100"), [NO_NODES, "0", "1"]),
     ],
 )
 def test_a_waiting_job_reserves_only_nodes_that_the_job_can_use(first: Job, nodes: tuple[str, ...], expected: list[str]) -> None:
-    assert placed([first, want("b"), want("c")], cluster(*nodes)) == expected
+    assert placed([first, gpu_job("b"), gpu_job("c")], cluster(*nodes)) == expected
 
 
 MESSAGES: list[tuple[Job, str]] = [
-    (want(gpu_type="B200"), "of memory, GPU type B200; no node matches; GPU types: A100 (1 node), H100 (2 nodes)"),
-    (want(nodes=3, gpu_type="H100"), "; only 2 nodes match; GPU types: A100 (1 node), H100 (2 nodes)"),
-    (want(nodes=3), "only 2 nodes are suitable with the same GPU type; GPU types: A100 (1 node), H100 (2 nodes); to mix GPU types, list"),
-    (want(gpu_type="H100", gpus_per_node=8), "no matching node is large enough, even when idle; the largest has 2 CPUs, 1 GPU"),
-    (want(gpu_type="A100"), "the emptiest matching node has only 2 CPUs, 0 GPUs"),
-    (want(gpus_per_node=0, node_labels={"rack": "c"}), "label rack=c; no node matches; values of rack: a (2 nodes), b (1 node)"),
-    (want(gpus_per_node=0, same_label="zone"), "the same zone; no node matches; no node has the label zone; labels: rack"),
-    (want(nodes=2, gpus_per_node=1, gpu_type=["A100", "H100"], same_label="rack"), "only 1 matching node has enough free with the same"),
+    (gpu_job(gpu_type="B200"), "of memory, GPU type B200; no node matches; GPU types: A100 (1 node), H100 (2 nodes)"),
+    (gpu_job(nodes=3, gpu_type="H100"), "; only 2 nodes match; GPU types: A100 (1 node), H100 (2 nodes)"),
+    (
+        gpu_job(nodes=3),
+        "only 2 nodes are suitable with the same GPU type; GPU types: A100 (1 node), H100 (2 nodes); to mix GPU types, list",
+    ),
+    (gpu_job(gpu_type="H100", gpus_per_node=8), "no matching node is large enough, even when idle; the largest has 2 CPUs, 1 GPU"),
+    (gpu_job(gpu_type="A100"), "the emptiest matching node has only 2 CPUs, 0 GPUs"),
+    (gpu_job(gpus_per_node=0, node_labels={"rack": "c"}), "label rack=c; no node matches; values of rack: a (2 nodes), b (1 node)"),
+    (gpu_job(gpus_per_node=0, same_label="zone"), "the same zone; no node matches; no node has the label zone; labels: rack"),
+    (gpu_job(nodes=2, gpus_per_node=1, gpu_type=["A100", "H100"], same_label="rack"), "only 1 matching node has enough free with the same"),
 ]
 
 
@@ -131,13 +134,13 @@ def test_a_waiting_job_learns_what_the_nodes_have(wanted: Job, part: str) -> Non
 
 
 def test_only_cordoned_nodes_of_the_right_type_are_named() -> None:
-    wanted, nodes = want(gpu_type="H100"), cluster("A100 cordoned", "H100 cordoned")
+    wanted, nodes = gpu_job(gpu_type="H100"), cluster("A100 cordoned", "H100 cordoned")
     assert decide_queue(ClusterView((wanted,), {}, {}, tuple(nodes)), [wanted], NOW).answers["a"].message.startswith("node 1 is cordoned")
 
 
 @pytest.mark.parametrize(("given", "stored"), [("H100", ["H100"]), (BOTH, BOTH), (None, [])])
 def test_gpu_type_is_one_name_or_a_list(given: Any, stored: list[str]) -> None:
-    made = want(gpu_type=given).spec
+    made = gpu_job(gpu_type=given).spec
     assert dump_spec(made)["resources"]["gpu_type"] == stored
     assert JobSpec.model_validate_json(made.model_dump_json()) == made
 
@@ -154,5 +157,5 @@ def test_gpu_type_is_one_name_or_a_list(given: Any, stored: list[str]) -> None:
 )
 def test_a_bad_field_is_named(resources: dict[str, Any], field: str, part: str) -> None:
     with pytest.raises(ValidationError) as caught:
-        want(**resources)
+        gpu_job(**resources)
     assert [(found.field, part in found.message) for found in list_field_errors(caught.value)] == [(f"resources.{field}", True)]

@@ -12,7 +12,7 @@ from orchestrator.jobs.model.actions import AssignGroup
 from orchestrator.jobs.model.entities import ClusterView
 from orchestrator.jobs.model.states import JobState
 from orchestrator.jobs.rules.plan import plan_jobs
-from tests.orchestrator.make import NOW, ROOTS, attempt, job, node, seen, spec
+from tests.orchestrator.make import NOW, ROOTS, attempt, group_view, job, node, spec
 from workers.contract.group_spec import Revision
 from workers.contract.messages import GroupPhase, NodeReport
 
@@ -21,7 +21,7 @@ def plan_revisions(phase: GroupPhase, **reported: Any) -> tuple[str, list[Revisi
     """Return the reason of a job that was changed once, and the revisions that its group is sent."""
     changed = job(JobState.RUNNING, attempt=1, spec=spec(restart={"max_infrastructure": 77}))
     changed = replace(changed, scheduling=replace(changed.scheduling, revision=1))
-    view = seen(phase, nodes=NodeReport(frozenset({0}), 1), **reported)
+    view = group_view(phase, nodes=NodeReport(frozenset({0}), 1), **reported)
     cluster = ClusterView((changed,), {changed.id: attempt()}, {(changed.id, 1): view}, (node("n1"),))
     (update,) = plan_jobs(cluster, NOW, ROOTS).updates
     return update.job.reason, [action.assignment.revision for action in update.actions if isinstance(action, AssignGroup)]

@@ -12,54 +12,57 @@ from orchestrator.scheduling.model import PlacementRequest, RunningJob, Schedule
 from orchestrator.scheduling.rules.preemption import CLAIM_TIMEOUT_S, CONFIRM_S
 from tests.orchestrator.scheduling.floor import NOW, decide, holds, outcome, quotas, wants
 
-FIRM: dict[str, Any] = {"preemptible": False}
+NO_PREEMPT: dict[str, Any] = {"preemptible": False}
 YOUNG: dict[str, Any] = {"created_at": 20.0}
 A, B = {"project": "a"}, {"project": "b"}
 Case = tuple[Any, list[Any], dict[str, str]]
 
+# Each case has the nodes, the running (``holds``) and waiting (``wants``) jobs, and the expected ``outcome``.
 BACKFILL: dict[str, Case] = {
     "a job without GPUs starts beside a reservation": (
-        8, [holds("x", "0", **FIRM), wants("big", nodes=8), wants("cpu", 0, **FIRM, **YOUNG)], {"cpu": "0"},
+        8, [holds("x", "0", **NO_PREEMPT), wants("big", nodes=8), wants("cpu", 0, **NO_PREEMPT, **YOUNG)], {"cpu": "0"},
     ),
     "a waiting job reserves only the nodes that it will use": (
-        ["H100", "H100", "A100"], [holds("x", "0", **FIRM), wants("big", nodes=2), wants("y", **FIRM, **YOUNG)], {"y": "2"},
+        ["H100", "H100", "A100"], [holds("x", "0", **NO_PREEMPT), wants("big", nodes=2), wants("y", **NO_PREEMPT, **YOUNG)], {"y": "2"},
     ),
-    "and only what it needs there": (
-        2, [holds("x", "0", **FIRM), wants("big", 6, 2), wants("y", 2, **FIRM, **YOUNG),
-            wants("z", 1, **FIRM, created_at=30.0)], {"y": "1"},
+    "a waiting job reserves only the GPUs that it needs": (
+        2, [holds("x", "0", **NO_PREEMPT), wants("big", 6, 2), wants("y", 2, **NO_PREEMPT, **YOUNG),
+            wants("z", 1, **NO_PREEMPT, created_at=30.0)], {"y": "1"},
     ),
-    "a job that can resume fills the gap": (2, [holds("x", "0", **FIRM), wants("big", nodes=2), wants("y", **YOUNG)], {"y": "1"}),
-    "one that cannot must wait": (2, [holds("x", "0", **FIRM), wants("big", nodes=2), wants("y", **FIRM, **YOUNG)], {}),
-    "and so must one that the waiting job could not preempt": (
-        2, [holds("x", "0", **FIRM), wants("big", nodes=2, overdue=True), wants("y", **B, **YOUNG)], {},
+    "a job that can resume fills the gap": (2, [holds("x", "0", **NO_PREEMPT), wants("big", nodes=2), wants("y", **YOUNG)], {"y": "1"}),
+    "a job that cannot resume leaves the gap": (
+        2, [holds("x", "0", **NO_PREEMPT), wants("big", nodes=2), wants("y", **NO_PREEMPT, **YOUNG)], {},
+    ),
+    "a job that the waiting one could not preempt leaves the gap": (
+        2, [holds("x", "0", **NO_PREEMPT), wants("big", nodes=2, overdue=True), wants("y", **B, **YOUNG)], {},
     ),
     "only the first waiting job has a reservation": (
         ["H100", "H100", "A100", "A100"],
-        [holds("x", "0", **FIRM), holds("z", "2", **FIRM), wants("first", nodes=2, gpu_type="H100"),
+        [holds("x", "0", **NO_PREEMPT), holds("z", "2", **NO_PREEMPT), wants("first", nodes=2, gpu_type="H100"),
             wants("second", nodes=2, gpu_type="A100", created_at=1.0),
-            wants("y", **FIRM, **YOUNG)], {"y": "3"},
+            wants("y", **NO_PREEMPT, **YOUNG)], {"y": "3"},
     ),
     "the filler steps aside when the owner's turn comes": (2, [holds("y", "1"), wants("big", nodes=2)], {"big": "suspend y"}),
-    "a job starts small": (3, [holds("x", "0", **FIRM), wants("elastic", nodes=3, min_nodes=2)], {"elastic": "12"}),
+    "a job starts small": (3, [holds("x", "0", **NO_PREEMPT), wants("elastic", nodes=3, min_nodes=2)], {"elastic": "12"}),
 }  # fmt: skip
 
 PREEMPTION: dict[str, Case] = {
     "priority": (1, [holds("x", "0"), wants("w", priority=51, **YOUNG)], {"w": "suspend x"}),
-    "never a job that is ahead": (1, [holds("x", "0"), wants("w", **YOUNG)], {}),
-    "never one that cannot resume": (1, [holds("x", "0", **FIRM), wants("w", priority=99)], {}),
-    "nor one that is recovering": (1, [holds("x", "0", cannot_yield=True), wants("w")], {}),
-    "not within its minimum run": (1, [holds("x", "0", protected_until=NOW + 1), wants("w")], {"w": "later suspend x"}),
-    "then another one goes instead": (
+    "an older job is not preempted": (1, [holds("x", "0"), wants("w", **YOUNG)], {}),
+    "a job that cannot resume is not preempted": (1, [holds("x", "0", **NO_PREEMPT), wants("w", priority=99)], {}),
+    "a recovering job is not preempted": (1, [holds("x", "0", cannot_yield=True), wants("w")], {}),
+    "a victim finishes its minimum run": (1, [holds("x", "0", protected_until=NOW + 1), wants("w")], {"w": "later suspend x"}),
+    "a victim past its minimum run goes first": (
         2, [holds("x", "0", 8, protected_until=NOW + 1, **YOUNG), holds("y", "1"), wants("w")], {"w": "suspend y"},
     ),
     "no job moves in while the minimum run ends": (
         2, [holds("x", "0", protected_until=NOW + 1), wants("w", nodes=2), wants("y", **YOUNG)], {"w": "later suspend x"},
     ),
     "enough GPUs on the wrong nodes are no reason": (
-        2, [holds("x", "0", 4), holds("y", "1", 4), holds("f", "01", 4, **FIRM), wants("w")], {},
+        2, [holds("x", "0", 4), holds("y", "1", 4), holds("f", "01", 4, **NO_PREEMPT), wants("w")], {},
     ),
     "all victims are on the chosen node": (
-        2, [holds("x", "0", 4), holds("y", "0", 4), holds("z", "1", 4, **YOUNG), holds("f", "1", 4, **FIRM), wants("w")],
+        2, [holds("x", "0", 4), holds("y", "0", 4), holds("z", "1", 4, **YOUNG), holds("f", "1", 4, **NO_PREEMPT), wants("w")],
         {"w": "suspend x, suspend y"},
     ),
     "a small request does not evict a large job": (5, [holds("big", "0123", **YOUNG), holds("x", "4"), wants("w", 1)], {"w": "suspend x"}),
@@ -75,13 +78,13 @@ PREEMPTION: dict[str, Case] = {
     "a job that is ending is waited for": (2, [holds("x", "0", leaving=True), holds("y", "1"), wants("w")], {"w": "soon"}),
     "two jobs do not count on one victim": (1, [holds("x", "0"), wants("v"), wants("w", created_at=1.0)], {"v": "suspend x"}),
     "an idle spare goes first": (
-        3, [holds("x", "01", spare_nodes=frozenset("1"), **FIRM), holds("y", "2", **YOUNG), wants("w")], {"w": "spare x"},
+        3, [holds("x", "01", spare_nodes=frozenset("1"), **NO_PREEMPT), holds("y", "2", **YOUNG), wants("w")], {"w": "spare x"},
     ),
-    "a victim does not move to free capacity": (2, [holds("x", "0", 4), holds("f", "1", 4, **FIRM), wants("w")], {"w": "suspend x"}),
+    "a victim does not move to free capacity": (2, [holds("x", "0", 4), holds("f", "1", 4, **NO_PREEMPT), wants("w")], {"w": "suspend x"}),
     "a spare preempts no job": (1, [holds("x", "0"), wants("w", only_spares=True)], {}),
-    "a replacement does": (1, [holds("x", "0"), wants("w", is_replacement=True)], {"w": "suspend x"}),
+    "a replacement preempts a job": (1, [holds("x", "0"), wants("w", is_replacement=True)], {"w": "suspend x"}),
     "age alone does not count within a level": (1, [holds("x", "0", level=2), wants("w", level=2)], {}),
-    "a lower level does": (1, [holds("x", "0", level=2), wants("w", level=1, **YOUNG)], {"w": "suspend x"}),
+    "a lower level preempts a higher one": (1, [holds("x", "0", level=2), wants("w", level=1, **YOUNG)], {"w": "suspend x"}),
 }  # fmt: skip
 
 HALVES = quotas(a=8, b=8)
@@ -90,30 +93,36 @@ LIMITED = quotas(a=Project("a", limit=8))
 WEIGHTED = quotas(a=Project("a", weight=3), b=Project("b"))
 QUOTAS: dict[str, tuple[SchedulerConfig, Any, list[Any], dict[str, str]]] = {
     "idle quota is lent": (HALVES, 2, [holds("x", "0", **A), wants("w", **A, **YOUNG)], {"w": "1"}),
-    "and taken back, whatever the age": (
+    "lent quota is taken back, whatever the age": (
         HALVES, 2, [holds("x", "0", **A, created_at=1.0), holds("y", "1", **A), wants("w", **B, **YOUNG)], {"w": "suspend y"},
     ),
-    "but never the quota itself": (HALVES, 2, [holds("x", "0", **A), holds("y", "1", **B), wants("w", **B, priority=50, **YOUNG)], {}),
+    "a job within its quota is not preempted for a borrower": (
+        HALVES, 2, [holds("x", "0", **A), holds("y", "1", **B), wants("w", **B, priority=50, **YOUNG)], {},
+    ),
     "the owner of a quota goes before an older borrower": (
         HALVES, 2, [holds("x", "0", **A, created_at=0.0), wants("v", **A, created_at=1.0), wants("w", **B, **YOUNG)], {"w": "1"},
     ),
     "priority counts only inside a project": (
         HALVES, 2, [holds("x", "0", **A), holds("y", "1", **B), wants("w", **B, priority=100)], {"w": "suspend y"},
     ),
-    "a job that cannot be preempted does not borrow": (HALVES, 2, [holds("x", "0", **A, **FIRM), wants("w", **A, **FIRM)], {"w": "QUOTA"}),
-    "a job that has shown that it can resume makes way for it": (
-        HALVES, 2, [holds("x", "0", **A), wants("w", **A, **FIRM, **YOUNG)], {"w": "1"},
+    "a job that cannot be preempted does not borrow": (
+        HALVES, 2, [holds("x", "0", **A, **NO_PREEMPT), wants("w", **A, **NO_PREEMPT)], {"w": "QUOTA"},
     ),
-    "then that one is the borrower": (
-        HALVES, 2, [holds("x", "0", **A), holds("f", "1", **A, **FIRM, **YOUNG), wants("w", **B)], {"w": "suspend x"},
+    "a preemptible job leaves the quota to one that is not": (
+        HALVES, 2, [holds("x", "0", **A), wants("w", **A, **NO_PREEMPT, **YOUNG)], {"w": "1"},
     ),
-    "without a quota, it gets what no quota covers": (
-        quotas(a=8), 2, [wants("v", **FIRM), wants("w", **FIRM, **YOUNG)], {"v": "0", "w": "QUOTA"},
+    "the preemptible job of a project is its borrower": (
+        HALVES, 2, [holds("x", "0", **A), holds("f", "1", **A, **NO_PREEMPT, **YOUNG), wants("w", **B)], {"w": "suspend x"},
     ),
-    "a job that is leaving uses no quota": (HALVES, 2, [holds("x", "0", **A, **FIRM, leaving=True), wants("w", **A, **FIRM)], {"w": "1"}),
-    "a quota is for its GPU type": (TYPED, ["A100", "H100"], [wants("w", **A, **FIRM)], {"w": "1"}),
+    "unpreemptible jobs without a quota get only what no quota covers": (
+        quotas(a=8), 2, [wants("v", **NO_PREEMPT), wants("w", **NO_PREEMPT, **YOUNG)], {"v": "0", "w": "QUOTA"},
+    ),
+    "a job that is leaving uses no quota": (
+        HALVES, 2, [holds("x", "0", **A, **NO_PREEMPT, leaving=True), wants("w", **A, **NO_PREEMPT)], {"w": "1"},
+    ),
+    "a quota is for its GPU type": (TYPED, ["A100", "H100"], [wants("w", **A, **NO_PREEMPT)], {"w": "1"}),
     "another type is borrowed": (TYPED, ["A100", "H100"], [holds("x", "0", **A), wants("w", **B, **YOUNG)], {"w": "suspend x"}),
-    "and no quota reclaims another type": (TYPED, ["A100", "H100"], [holds("x", "0", **B), wants("w", gpu_type="A100", **A)], {}),
+    "no quota reclaims another GPU type": (TYPED, ["A100", "H100"], [holds("x", "0", **B), wants("w", gpu_type="A100", **A)], {}),
     "the limit holds although GPUs are free": (LIMITED, 2, [holds("x", "0", **A), wants("w", **A, **YOUNG)], {"w": "LIMIT"}),
     "a higher priority swaps within the limit": (LIMITED, 2, [holds("x", "0", **A), wants("w", **A, priority=60)], {"w": "suspend x"}),
     "borrowers share by weight": (
@@ -121,15 +130,16 @@ QUOTAS: dict[str, tuple[SchedulerConfig, Any, list[Any], dict[str, str]]] = {
             *(wants(f"b{n}", **B, created_at=n) for n in range(4))],
         {"a0": "0", "a1": "1", "b0": "2", "a2": "3"},
     ),
-    "but never preempt each other": (quotas(), 2, [holds("x", "0", **A), holds("y", "1", **A, **YOUNG), wants("w", **B)], {}),
+    "borrowers never preempt each other": (quotas(), 2, [holds("x", "0", **A), holds("y", "1", **A, **YOUNG), wants("w", **B)], {}),
     "a job that has waited too long goes before a project that borrows less": (
         quotas(), 2, [holds("x", "0", **A), wants("v", **B), wants("w", **A, **YOUNG, overdue=True)], {"w": "1"},
     ),
     "a quota's owner lends its reserved capacity to a borrower": (
-        quotas(a=16), 2, [holds("x", "0", **FIRM), wants("big", nodes=2, **A), wants("w", **B, **YOUNG)], {"w": "1"},
+        quotas(a=16), 2, [holds("x", "0", **NO_PREEMPT), wants("big", nodes=2, **A), wants("w", **B, **YOUNG)], {"w": "1"},
     ),
     "jobs of another quota cannot starve a large one": (
-        quotas(a=16, b=8), 3, [holds("x", "0", **FIRM), holds("y", "1", **FIRM), wants("big", nodes=2, **A), wants("w", **B, **YOUNG)], {},
+        quotas(a=16, b=8), 3, [holds("x", "0", **NO_PREEMPT), holds("y", "1", **NO_PREEMPT), wants("big", nodes=2, **A),
+        wants("w", **B, **YOUNG)], {},
     ),
 }  # fmt: skip
 
@@ -141,7 +151,7 @@ def test_who_gets_capacity(case: str) -> None:
 
 
 @pytest.mark.parametrize("case", QUOTAS)
-def test_projects_share(case: str) -> None:
+def test_projects_share_gpus_by_quota_limit_and_weight(case: str) -> None:
     rules, nodes, jobs, expected = QUOTAS[case]
     assert outcome(decide(nodes, *jobs, rules=rules)) == expected
 
@@ -182,7 +192,7 @@ class TestASavedClaim:
         }
 
     def test_does_not_hit_a_later_attempt(self) -> None:
-        assert outcome(decide(1, self.CLAIMANT, replace(self.VICTIM, attempt=2, **FIRM))) == {}
+        assert outcome(decide(1, self.CLAIMANT, replace(self.VICTIM, attempt=2, **NO_PREEMPT))) == {}
 
     def test_expires(self) -> None:
         assert outcome(decide(1, self.CLAIMANT, replace(self.VICTIM, cannot_yield=True), now=NOW + CLAIM_TIMEOUT_S + 9)) == {}
@@ -190,9 +200,9 @@ class TestASavedClaim:
 
 @pytest.mark.parametrize(("rules", "obstacle"), [(quotas(a=16), "QUOTA"), (quotas(a=Project("a", limit=16)), "LIMIT")])
 def test_small_jobs_do_not_starve_a_large_one_of_their_project(rules: SchedulerConfig, obstacle: str) -> None:
-    jobs = [holds("x", "0", **A, **FIRM), wants("big", nodes=2, **A, **FIRM), wants("small", **A, **FIRM, **YOUNG)]
+    jobs = [holds("x", "0", **A, **NO_PREEMPT), wants("big", nodes=2, **A, **NO_PREEMPT), wants("small", **A, **NO_PREEMPT, **YOUNG)]
     assert outcome(decide(4, *jobs, rules=rules)) == {"big": obstacle, "small": obstacle}
-    assert outcome(decide(4, jobs[0], wants("never", nodes=3, **A, **FIRM), jobs[2], rules=rules))["small"] == "1"
+    assert outcome(decide(4, jobs[0], wants("never", nodes=3, **A, **NO_PREEMPT), jobs[2], rules=rules))["small"] == "1"
 
 
 def test_a_job_within_its_quota_loses_only_its_borrowed_spare() -> None:
@@ -202,7 +212,7 @@ def test_a_job_within_its_quota_loses_only_its_borrowed_spare() -> None:
 
 
 def test_a_claim_on_capacity_that_a_minimum_run_delays_does_not_bind() -> None:
-    running = [holds("x", "01", protected_until=NOW + 3000), holds("y", "2", 4), holds("f", "2", 4, **FIRM)]
+    running = [holds("x", "01", protected_until=NOW + 3000), holds("y", "2", 4), holds("f", "2", 4, **NO_PREEMPT)]
     decided = decide(3, *running, wants("v", priority=90), wants("w", 4, 2, priority=80))
     assert outcome(decided) == {"v": "later suspend x", "w": "later suspend y"}
 
@@ -221,17 +231,26 @@ def grows(name: str, nodes: str, **facts: Any) -> PlacementRequest:
     ("nodes", "jobs", "rules", "expected"),
     [
         (5, [holds("e", "0123", **B), holds("x", "4", **A), grows("e", "0123", **B)], quotas(b=16), {}),
-        (4, [wants("never", nodes=2, **FIRM), wants("small", 1, **FIRM, **YOUNG)], quotas(a=24), {"never": "QUOTA", "small": "0"}),
-        (2, [holds("e", "0", **A, **FIRM), grows("e", "0", **A, **FIRM), wants("small", 4, **A, **FIRM, created_at=20.0)], quotas(a=12),
+        (4, [wants("never", nodes=2, **NO_PREEMPT), wants("small", 1, **NO_PREEMPT, **YOUNG)], quotas(a=24),
+         {"never": "QUOTA", "small": "0"}),
+        (2, [holds("e", "0", **A, **NO_PREEMPT), grows("e", "0", **A, **NO_PREEMPT),
+         wants("small", 4, **A, **NO_PREEMPT, created_at=20.0)], quotas(a=12),
          {"e": "QUOTA", "small": "1"}),
         (4, [holds("high", "01", **A, priority=90), wants("low", 1, **A)], quotas(a=Project("a", {"any": 8}, limit=16)), {"low": "LIMIT"}),
     ],
-    ids=["a borrower grows as one", "no wait behind what never fits", "nor behind own GPUs", "priority at the limit"],
+    ids=[
+        "a borrower grows as one",
+        "no wait behind what never fits",
+        "no wait behind a job that its own GPUs block",
+        "priority at the limit",
+    ],
 )  # fmt: skip
-def test_corners(nodes: int, jobs: list[PlacementRequest | RunningJob], rules: SchedulerConfig, expected: dict[str, str]) -> None:
+def test_quotas_and_limits_hold_for_growing_and_oversized_jobs(
+    nodes: int, jobs: list[PlacementRequest | RunningJob], rules: SchedulerConfig, expected: dict[str, str]
+) -> None:
     assert outcome(decide(nodes, *jobs, rules=rules)) == expected
 
 
 def test_a_job_that_cannot_be_preempted_pushes_older_ones_out_of_the_quota_only_for_idle_gpus() -> None:
-    jobs = [holds("old", "0", **A), holds("young", "1", **A, created_at=30.0), wants("w", **A, **FIRM, **YOUNG)]
+    jobs = [holds("old", "0", **A), holds("young", "1", **A, created_at=30.0), wants("w", **A, **NO_PREEMPT, **YOUNG)]
     assert [outcome(decide(nodes, *jobs, rules=quotas(a=8))) for nodes in (2, 3)] == [{"w": "QUOTA"}, {"w": "2"}]

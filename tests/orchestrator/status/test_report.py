@@ -18,7 +18,7 @@ from orchestrator.status.rules import StatusInput, StatusItem, sum_up
 from tests.orchestrator import make
 from tests.orchestrator.make import NOW
 from tests.orchestrator.nodes.fleet import PASSED, Fleet, failure, fatal_fault
-from tests.orchestrator.nodes.site import Site
+from tests.orchestrator.nodes.site import RepairableFleet
 from workers.contract.health import HealthReport
 from workers.contract.messages import FollowUp, Incident
 from workers.contract.protection import ProtectionState, Rollback
@@ -34,11 +34,12 @@ def crash(name: str = "llama", at: float = NOW, lost_s: float | None = 34, **cha
     return failure(f"job-{name}", at=at, recovery_seconds=lost_s, recovered_at=lost_s and at + lost_s, **changes)
 
 
-def xid(name: str = "llama", **changes: Any) -> Incident:
+def gpu_incident(name: str = "llama", **changes: Any) -> Incident:
     return crash(name, **{"cause": "hardware", "action": FollowUp.REPLACE, "blamed_node_name": "n0", **changes})
 
 
 def report(fleet: Fleet | None = None, **facts: Any) -> tuple[list[StatusItem], list[StatusItem]]:
+    """Return the status items that need a person, and those that KeepStep has handled."""
     fleet = fleet or Fleet()
     nodes = [(record, explain_node(record, False, fleet.alarms, fleet.now)) for record in fleet.records.values()]
     faults = [event for event in fleet.events if event.reason in ("NodeDraining", "NodeLost")]
@@ -46,29 +47,29 @@ def report(fleet: Fleet | None = None, **facts: Any) -> tuple[list[StatusItem], 
 
 
 @pytest.fixture
-def sick() -> Fleet:
+def sick_fleet() -> Fleet:
     fleet = Fleet()
     fleet.report(fatal_fault())
     return fleet
 
 
-def test_a_fault_and_the_move_that_it_caused_are_one_item(sick: Fleet) -> None:
-    (item,), handled = report(sick, jobs=[job()], incidents=[xid()], node_names={"job-llama": ["n1"]})
+def test_a_fault_and_the_move_that_it_caused_are_one_item(sick_fleet: Fleet) -> None:
+    (item,), handled = report(sick_fleet, jobs=[job()], incidents=[gpu_incident()], node_names={"job-llama": ["n1"]})
     assert item.message.endswith(" llama moved to n1 and lost 34 s.")
     assert (item.nodes, item.job_ids, handled) == (("n0",), ("job-llama",), [])
 
 
-def test_a_job_that_waits_for_a_sick_node_has_no_item_of_its_own(sick: Fleet) -> None:
+def test_a_job_that_waits_for_a_sick_node_has_no_item_of_its_own(sick_fleet: Fleet) -> None:
     waiting = job(state=JobState.PENDING, reason="WaitingForNodes")
-    (item,), handled = report(sick, jobs=[waiting], incidents=[xid(lost_s=None)])
+    (item,), handled = report(sick_fleet, jobs=[waiting], incidents=[gpu_incident(lost_s=None)])
     assert "llama has been waiting for a node" in item.message
     assert handled == []
 
 
-def test_a_node_that_is_back_needs_nobody(sick: Fleet) -> None:
-    sick.report()
-    sick.checked(PASSED)
-    needs, (item,) = report(sick, jobs=[job()], incidents=[xid()])
+def test_a_node_that_is_back_needs_nobody(sick_fleet: Fleet) -> None:
+    sick_fleet.report()
+    sick_fleet.finish_check(PASSED)
+    needs, (item,) = report(sick_fleet, jobs=[job()], incidents=[gpu_incident()])
     assert needs == []
     assert (item.nodes, item.job_ids) == (("n0",), ("job-llama",))
     assert "back in service" in item.message
@@ -78,10 +79,10 @@ def test_a_lost_node_needs_a_person_until_it_rejoins() -> None:
     fleet = Fleet()
     present = fleet.nodes["n0"]
     fleet.nodes["n0"] = replace(present, state=NodeState.UNREACHABLE)
-    fleet.look()
+    fleet.run_pass()
     assert [item.nodes for item in report(fleet)[0]] == [("n0",)]
     fleet.nodes["n0"] = replace(present, id="again")
-    fleet.look()
+    fleet.run_pass()
     assert [[item.nodes for item in items] for items in report(fleet)] == [[], [("n0",)]]
 
 
@@ -168,14 +169,14 @@ def test_only_the_same_command_replaces_a_failed_job(command: list[str], count: 
 
 
 def test_a_repaired_node_asks_for_nothing() -> None:
-    site = Site()
+    site = RepairableFleet()
     site.go_through_repair()
     needs, (item,) = report(site)
     assert (needs, item.message) == ([], "n0 is back in service. KeepStep repaired it (XID 79).")
 
 
 def test_a_repair_does_not_hide_a_later_loss_of_the_node() -> None:
-    site = Site()
+    site = RepairableFleet()
     site.go_through_repair()
     site.switch_off()
     site.switch_on()
@@ -186,7 +187,7 @@ def test_a_repair_does_not_hide_a_later_loss_of_the_node() -> None:
 def test_a_bad_night_of_a_large_cluster_stays_one_screen() -> None:
     fleet = Fleet(128)
     fleet.reports |= {f"n{n}": HealthReport((fatal_fault(type=f"Rule{n % 10}"),), "", NOW) for n in range(40)}
-    fleet.look()
+    fleet.run_pass()
     jobs = [job(f"j{n}", **(FAILED if n < 500 else {})) for n in range(1000)]
     incidents = [crash(f"j{n}", cause=("signal", "hang", "network")[n % 3]) for n in range(500, 1000)]
     needs, handled = report(fleet, jobs=jobs, incidents=incidents)

@@ -15,7 +15,7 @@ from orchestrator.costs.rules.totals import WASTES
 from tests.api.cli.calls import keepstep
 from tests.api.conftest import Running
 from tests.api.server_state import set_prices
-from tests.orchestrator.database.placed_jobs import DONE, Placed, sheet
+from tests.orchestrator.database.placed_jobs import DONE, PlacedJob, sheet
 from workers.contract.messages import TIMED_BUCKETS, Bucket
 
 
@@ -23,8 +23,8 @@ from workers.contract.messages import TIMED_BUCKETS, Bucket
 def billed_server(server: Running) -> Running:
     store, fence = server.control.store, server.control.lease.require()
     spent = sheet(startup=90, productive=25200, data_wait=8640, checkpoint=270, recovery=360, repeated_steps=1440, steps=50_000)
-    Placed(store, "job-a", fence, name="resnet", labels={"team": "vision"}).report(spent, **DONE)
-    Placed(store, "job-b", fence, name="plain", labels={"team": "speech"}).report(sheet(unmeasured=3600), **DONE)
+    PlacedJob(store, "job-a", fence, name="resnet", labels={"team": "vision"}).report(spent, **DONE)
+    PlacedJob(store, "job-b", fence, name="plain", labels={"team": "speech"}).report(sheet(unmeasured=3600), **DONE)
     return server
 
 

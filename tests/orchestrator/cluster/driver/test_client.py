@@ -13,7 +13,7 @@ from orchestrator.cluster.connection import RayCluster, connect_cluster
 from orchestrator.cluster.driver import client
 from orchestrator.errors import Unavailable
 
-PROGRAM = """
+HANGING_DRIVER = """
 import sys, time
 from multiprocessing.connection import Connection
 server = Connection(int(sys.argv[1]))
@@ -25,7 +25,7 @@ time.sleep(100)
 """
 
 
-class Here:
+class AlwaysAliveCluster:
     """A cluster that is always alive."""
 
     here: ClassVar[dict[str, str]] = {}
@@ -39,15 +39,15 @@ class Here:
 
 @pytest.fixture
 def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[RayCluster]:
-    monkeypatch.setattr(client, "PROGRAM", ["-c", PROGRAM])
+    monkeypatch.setattr(client, "PROGRAM", ["-c", HANGING_DRIVER])
     monkeypatch.setattr(client, "STUCK_S", 1.0)
     monkeypatch.setattr(client, "SEND_S", 1)
     monkeypatch.setattr(client, "PASS_LIMIT_S", 0.5)
-    with connect_cluster(Here(), "test", tmp_path / "said", threading.Event()) as cluster:
+    with connect_cluster(AlwaysAliveCluster(), "test", tmp_path / "said", threading.Event()) as cluster:
         yield cluster
 
 
-def answers(cluster: RayCluster) -> bool:
+def is_responding(cluster: RayCluster) -> bool:
     try:
         return cluster.nodes() == ()
     except Unavailable:
@@ -56,21 +56,23 @@ def answers(cluster: RayCluster) -> bool:
 
 @pytest.mark.slow
 @pytest.mark.timeout(60)
-@pytest.mark.parametrize("keys", [1, 100_000], ids=["a message that it has taken", "one that it takes only in part"])
+@pytest.mark.parametrize("keys", [1, 100_000], ids=["the driver reads the whole request", "the driver reads only part of the request"])
 def test_a_stuck_driver_is_replaced(cluster: RayCluster, keys: int) -> None:
-    assert answers(cluster)
+    assert is_responding(cluster)
     for _ in range(2):  # the first stops it
         with pytest.raises(Unavailable):
             cluster.groups.observe([("job-aaaaaaaaaaaa", number) for number in range(keys)], None)
-    while not answers(cluster):
+    while not is_responding(cluster):
         pass
     assert cluster.problem is None
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("limits", [["MAX_RSS_BYTES"], ["MIN_LIFE_S"], ["MAX_RSS_BYTES", "MIN_LIFE_S"]])
-def test_a_driver_must_go_if_it_is_both_large_and_old(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, limits: list[str]) -> None:
-    monkeypatch.setattr(client, "PROGRAM", ["-c", PROGRAM])
+def test_a_driver_is_due_for_replacement_only_if_it_is_both_large_and_old(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, limits: list[str]
+) -> None:
+    monkeypatch.setattr(client, "PROGRAM", ["-c", HANGING_DRIVER])
     for name in limits:
         monkeypatch.setattr(client, name, 0)
     driver = client.DriverClient(client.ClusterAddress("here:1", {}, "test"), tmp_path / "said", lambda: None, lambda: None)

@@ -9,7 +9,7 @@ from workers.health.admission import min_clock_offset
 
 
 @pytest.mark.parametrize(("node_time", "received_at", "offset"), [(101, 102, 0), (190, 200, 0), (161, 102, 59), (41, 102, -59)])
-def test_the_offset_of_a_poll_sent_at_100(node_time: float, received_at: float, offset: float) -> None:
+def test_only_a_node_time_outside_the_round_trip_counts_as_an_offset(node_time: float, received_at: float, offset: float) -> None:
     assert min_clock_offset(100, node_time, received_at) == offset
 
 

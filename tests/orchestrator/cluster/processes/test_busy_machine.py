@@ -14,7 +14,7 @@ from orchestrator.cluster import session
 from orchestrator.cluster.processes import cluster_record, embedded_cluster
 from orchestrator.errors import Unavailable
 
-IDLE, BURNING = (0.1, 0.1, 0.1), (900.0, 900.0, 900.0)
+IDLE_LOAD, HEAVY_LOAD = (0.1, 0.1, 0.1), (900.0, 900.0, 900.0)
 
 
 @pytest.fixture
@@ -32,19 +32,19 @@ def tries(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     return begun
 
 
-def load(monkeypatch: pytest.MonkeyPatch, of: tuple[float, float, float]) -> None:
+def set_load_average(monkeypatch: pytest.MonkeyPatch, of: tuple[float, float, float]) -> None:
     monkeypatch.setattr(os, "getloadavg", lambda: of)
 
 
 def test_a_busy_machine_gets_three_tries(tmp_path: Path, tries: list[str], monkeypatch: pytest.MonkeyPatch) -> None:
-    load(monkeypatch, BURNING)
+    set_load_average(monkeypatch, HEAVY_LOAD)
     assert embedded_cluster.start_cluster(tmp_path).address == "127.0.0.1:1"
     assert len(set(tries)) == 3  # nothing is shared with a try that failed
     embedded_cluster.stop_cluster(tmp_path)
 
 
-def test_an_idle_machine_gets_one(tmp_path: Path, tries: list[str], monkeypatch: pytest.MonkeyPatch) -> None:
-    load(monkeypatch, IDLE)
+def test_an_idle_machine_gets_one_try(tmp_path: Path, tries: list[str], monkeypatch: pytest.MonkeyPatch) -> None:
+    set_load_average(monkeypatch, IDLE_LOAD)
     with pytest.raises(embedded_cluster.ClusterStartError, match=r"too slow$"):
         embedded_cluster.start_cluster(tmp_path)
     assert len(tries) == 1
@@ -55,7 +55,7 @@ def refuse() -> None:
     raise Unavailable("nothing answers")
 
 
-def test_a_long_wait_ends_when_it_is_of_no_use(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_hanging_call_ends_early_when_the_liveness_check_fails(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(session, "KNOCKS_S", 0.01)
     free = threading.Event()
     hang: Callable[[], bool] = free.wait

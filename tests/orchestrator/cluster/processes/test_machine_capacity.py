@@ -34,7 +34,7 @@ def raylet(name: str = "gpu-1", host: str = "pod-0", address: str = IP, **change
         (raylet(Resources={"node:__internal_head__": 1, "CPU": 1}), "gpu-1"),
     ],
 )
-def test_names(raw: dict[str, Any], name: str) -> None:
+def test_a_raylet_is_named_after_its_node_name_or_host_or_address(raw: dict[str, Any], name: str) -> None:
     assert name_of_raylet(raw) == name
 
 
@@ -53,7 +53,7 @@ def test_a_name_must_suit_routes_commands_and_files(name: str) -> None:
         ({"cpu.cfs_quota_us": "50000", "cpu.cfs_period_us": "100000", "memory.limit_in_bytes": "4096"}, [0.5], [4096]),
     ],
 )
-def test_limits_of_both_versions(tmp_path: Path, files: dict[str, str], cpus: list[float], memory: list[int]) -> None:
+def test_limits_are_read_from_cgroup_v1_and_v2(tmp_path: Path, files: dict[str, str], cpus: list[float], memory: list[int]) -> None:
     for name, text in files.items():
         (tmp_path / name).write_text(f"{text}\n")
     assert (list(resource_limits.cpu_limits([tmp_path])), list(resource_limits.memory_limits([tmp_path]))) == (cpus, memory)

@@ -46,7 +46,7 @@ def test_a_log_that_ray_does_not_rotate_starts_over(tmp_path: Path) -> None:
         assert log.stat().st_size == left
 
 
-def test_nothing_is_trimmed_behind_a_name_that_was_taken_after_a_cleaning(tmp_path: Path) -> None:
+def test_no_log_is_trimmed_through_a_symlink_that_replaced_the_folder(tmp_path: Path) -> None:
     (weights := tmp_path / "logs" / "model.pt").parent.mkdir()
     weights.touch()
     os.truncate(weights, MAX_LOG_BYTES + 1)

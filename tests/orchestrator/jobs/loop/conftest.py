@@ -30,6 +30,7 @@ class PricedPlane(SimulatedPlane):
             assert self.loop.errors == 0
 
     def until(self, job: Job, check: Callable[[Job], object] = lambda job: job.state.final) -> Job:
+        """Run passes until ``check`` holds for the job, by default until it has ended. Return the job."""
         for _ in range(600):
             if check(found := self.get(job)):
                 return found

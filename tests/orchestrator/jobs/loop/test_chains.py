@@ -16,8 +16,10 @@ S = JobState
 
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("early", [False, True], ids=["submitted before its end", "submitted after it"])
-@pytest.mark.parametrize(("end", "run"), [(S.SUCCEEDED, "succeeded ended"), (S.FAILED, "failed ended"), (S.CANCELLED, "ended")])
-def test_the_end_of_the_parent_decides(priced_plane: PricedPlane, end: JobState, run: str, early: bool) -> None:
+@pytest.mark.parametrize(("end", "states_that_run"), [(S.SUCCEEDED, "succeeded ended"), (S.FAILED, "failed ended"), (S.CANCELLED, "ended")])
+def test_a_child_runs_only_if_its_parent_ends_in_the_awaited_state(
+    priced_plane: PricedPlane, end: JobState, states_that_run: str, early: bool
+) -> None:
     parent = priced_plane.submit(name="prepare", success={"steps": 21 if end is S.FAILED else 20})
     if end is S.CANCELLED:
         priced_plane.service.cancel(parent.id)
@@ -28,7 +30,7 @@ def test_the_end_of_the_parent_decides(priced_plane: PricedPlane, end: JobState,
     ended_at = priced_plane.until(parent).ended_at or 0.0
     priced_plane.run_passes()
     for state, child in children.items():
-        if state in run:
+        if state in states_that_run:
             assert (priced_plane.until(child).started_at or 0.0) > ended_at
         else:
             child = priced_plane.get(child)

@@ -11,16 +11,16 @@ from orchestrator.jobs.model.entities import Job
 from orchestrator.jobs.model.states import JobState
 from tests.orchestrator.jobs.loop.conftest import PricedPlane
 
-LONG = {"command": ["train", "100000"]}
+ENDLESS_JOB = {"command": ["train", "100000"]}
 
 
-def is_stopped(job: Job) -> bool:
+def is_suspended_for_cost(job: Job) -> bool:
     return (job.state, job.reason) == (JobState.SUSPENDED, "CostLimitReached")
 
 
 @pytest.mark.slow
 def test_a_job_is_warned_and_suspended_and_resumes_with_a_higher_limit(priced_plane: PricedPlane) -> None:
-    job = priced_plane.until(priced_plane.submit(max_cost=60.0, **LONG), is_stopped)
+    job = priced_plane.until(priced_plane.submit(max_cost=60.0, **ENDLESS_JOB), is_suspended_for_cost)
     priced_plane.restart()
     priced_plane.run_passes(5)
     assert (priced_plane.get(job).attempt, job.checkpoint_step, priced_plane.spent(job)) == (1, job.best_step, pytest.approx(64, abs=4))
@@ -31,16 +31,16 @@ def test_a_job_is_warned_and_suspended_and_resumes_with_a_higher_limit(priced_pl
     with pytest.raises(RefusedError, match="give more than both"):
         priced_plane.service.change(job.id, {"max_cost": 60.0})
     priced_plane.service.change(job.id, {"max_cost": 120.0})
-    priced_plane.until(job, lambda now: now.attempt == 2 and is_stopped(now))
+    priced_plane.until(job, lambda now: now.attempt == 2 and is_suspended_for_cost(now))
     assert (priced_plane.spent(job), priced_plane.store.brief_incidents(job.id)) == (pytest.approx(124, abs=4), [])
 
 
 @pytest.mark.exhaustive
 def test_a_job_that_cannot_save_stops_anyway_and_says_what_it_repeats(priced_plane: PricedPlane) -> None:
-    job = priced_plane.submit(max_cost=40.0, **LONG)
+    job = priced_plane.submit(max_cost=40.0, **ENDLESS_JOB)
     priced_plane.cluster.storage.full.add(job.id)
     priced_plane.run_passes(30, 5)
-    assert is_stopped(priced_plane.get(job))
+    assert is_suspended_for_cost(priced_plane.get(job))
     assert "will repeat" in priced_plane.get(job).message
 
 
@@ -52,7 +52,7 @@ def test_a_retry_keeps_a_limit_that_was_set_later(priced_plane: PricedPlane) -> 
 
 @pytest.mark.exhaustive
 def test_a_higher_limit_does_not_resume_what_its_user_has_suspended(priced_plane: PricedPlane) -> None:
-    job = priced_plane.until(priced_plane.submit(max_cost=20.0, **LONG), is_stopped)
+    job = priced_plane.until(priced_plane.submit(max_cost=20.0, **ENDLESS_JOB), is_suspended_for_cost)
     priced_plane.service.suspend(job.id)
     priced_plane.service.change(job.id, {"max_cost": None})
     priced_plane.run_passes(3)
@@ -62,10 +62,10 @@ def test_a_higher_limit_does_not_resume_what_its_user_has_suspended(priced_plane
 @pytest.mark.exhaustive
 def test_a_project_stops_until_its_next_month(priced_plane: PricedPlane) -> None:
     priced_plane.store.projects.save(Project("vision", cost_limit=CostLimit(80)), ())
-    jobs, other = [priced_plane.submit(project="vision", **LONG) for _ in range(2)], priced_plane.submit(**LONG)
+    jobs, other = [priced_plane.submit(project="vision", **ENDLESS_JOB) for _ in range(2)], priced_plane.submit(**ENDLESS_JOB)
     for job in jobs:
-        priced_plane.until(job, is_stopped)
-    late = priced_plane.until(priced_plane.submit(project="vision"), is_stopped)
+        priced_plane.until(job, is_suspended_for_cost)
+    late = priced_plane.until(priced_plane.submit(project="vision"), is_suspended_for_cost)
     assert (sum(map(priced_plane.spent, jobs)), late.attempt, priced_plane.get(other).state) == (
         pytest.approx(82, abs=8),
         0,

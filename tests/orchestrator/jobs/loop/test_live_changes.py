@@ -58,34 +58,36 @@ def test_a_job_starts_with_its_changed_secret(priced_plane: PricedPlane) -> None
 
 
 @pytest.fixture
-def limited(priced_plane: PricedPlane) -> Job:
+def time_limited_job(priced_plane: PricedPlane) -> Job:
     """A job that has just begun to train, with a time limit of 36 s."""
     job, _ = priced_plane.submission.submit(spec(command=["train", "100000"], timeouts={"run_hours": 0.01}), None, "")
     return priced_plane.until(job, lambda now: now.step)
 
 
 @pytest.mark.parametrize(("hours", "state"), [(0.012, JobState.FAILED), (1, JobState.RUNNING), (None, JobState.RUNNING)])
-def test_a_new_time_limit_counts_without_a_restart(priced_plane: PricedPlane, limited: Job, hours: float | None, state: JobState) -> None:
-    priced_plane.service.change(limited.id, {"timeouts.run_hours": hours})
+def test_a_new_time_limit_counts_without_a_restart(
+    priced_plane: PricedPlane, time_limited_job: Job, hours: float | None, state: JobState
+) -> None:
+    priced_plane.service.change(time_limited_job.id, {"timeouts.run_hours": hours})
     priced_plane.run_passes(38)
-    assert priced_plane.get(limited).stop is None
+    assert priced_plane.get(time_limited_job).stop is None
     priced_plane.run_passes(30)
-    after = priced_plane.get(limited)
+    after = priced_plane.get(time_limited_job)
     assert (after.state, after.attempt, after.generation) == (state, 1, 0)
 
 
-def test_a_time_limit_must_exceed_the_used_time_without_suspensions(priced_plane: PricedPlane, limited: Job) -> None:
+def test_a_time_limit_must_exceed_the_used_time_without_suspensions(priced_plane: PricedPlane, time_limited_job: Job) -> None:
     priced_plane.run_passes(10)
-    priced_plane.service.suspend(limited.id)
-    priced_plane.until(limited, lambda now: now.state is JobState.SUSPENDED)
+    priced_plane.service.suspend(time_limited_job.id)
+    priced_plane.until(time_limited_job, lambda now: now.state is JobState.SUSPENDED)
     priced_plane.run_passes(seconds=7200)
     with pytest.raises(RefusedError) as refusal:
-        priced_plane.service.change(limited.id, {"timeouts.run_hours": 0.001})
+        priced_plane.service.change(time_limited_job.id, {"timeouts.run_hours": 0.001})
     assert refusal.value.code == "limit_already_spent"
-    assert priced_plane.service.change(limited.id, {"timeouts.run_hours": 1}).spec.timeouts.run_hours == 1
+    assert priced_plane.service.change(time_limited_job.id, {"timeouts.run_hours": 1}).spec.timeouts.run_hours == 1
 
 
-def test_more_time_comes_too_late_once_the_job_is_ending(priced_plane: PricedPlane, limited: Job) -> None:
-    assert not priced_plane.until(limited, lambda now: now.stop).state.final
+def test_more_time_comes_too_late_once_the_job_is_ending(priced_plane: PricedPlane, time_limited_job: Job) -> None:
+    assert not priced_plane.until(time_limited_job, lambda now: now.stop).state.final
     with pytest.raises(RefusedError, match="keepstep retry"):
-        priced_plane.service.change(limited.id, {"timeouts.run_hours": 1})
+        priced_plane.service.change(time_limited_job.id, {"timeouts.run_hours": 1})

@@ -37,7 +37,7 @@ def test_only_an_operator_resumes(priced_plane: PricedPlane, order: tuple[Princi
     assert owner.resume(job.id).stop is None
 
 
-def test_a_retry_is_no_way_around(priced_plane: PricedPlane) -> None:
+def test_an_owner_cannot_evade_the_suspension_by_cancel_and_retry(priced_plane: PricedPlane) -> None:
     job, _ = priced_plane.submission.acting_for(OWNER).submit(spec(), None, "")
     priced_plane.service.acting_for(OPERATOR).suspend(job.id)
     priced_plane.service.acting_for(OWNER).cancel(job.id)

@@ -28,14 +28,14 @@ def submit(priced_plane: PricedPlane, **fields: Any) -> Job:
     return priced_plane.submission.submit(spec(command=["train", "400"], project="vision", **fields), None, "")[0]
 
 
-def given(priced_plane: PricedPlane, job: Job) -> dict[str, str]:
+def delivered_secrets(priced_plane: PricedPlane, job: Job) -> dict[str, str]:
     priced_plane.until(job, lambda now: now.step)
     (secrets,) = priced_plane.cluster.secrets.values()
     return secrets
 
 
 @pytest.fixture
-def ended(priced_plane: PricedPlane) -> Job:
+def cancelled_job(priced_plane: PricedPlane) -> Job:
     set_secrets(priced_plane, **SECRETS)
     job = submit(priced_plane)
     priced_plane.service.cancel(job.id)
@@ -45,32 +45,35 @@ def ended(priced_plane: PricedPlane) -> Job:
 def test_the_own_variables_of_a_job_win(priced_plane: PricedPlane) -> None:
     set_secrets(priced_plane, **SECRETS, THIRD="third-value")
     job = submit(priced_plane, secrets={"TOKEN": "own-value"}, env={"OTHER": "plain"})
-    assert given(priced_plane, job) == {"TOKEN": "own-value", "THIRD": "third-value"}
+    assert delivered_secrets(priced_plane, job) == {"TOKEN": "own-value", "THIRD": "third-value"}
 
 
 def test_a_waiting_job_gets_new_values_but_no_new_names(priced_plane: PricedPlane) -> None:
     set_secrets(priced_plane, **SECRETS)
     job = submit(priced_plane)
     set_secrets(priced_plane, TOKEN="second-value", OTHER=None, ADDED="added-value")
-    assert given(priced_plane, job) == {"TOKEN": "second-value"}
+    assert delivered_secrets(priced_plane, job) == {"TOKEN": "second-value"}
 
 
-def test_a_change_of_a_running_job_keeps_them(priced_plane: PricedPlane) -> None:
+def test_a_change_of_a_running_job_keeps_its_project_secrets(priced_plane: PricedPlane) -> None:
     set_secrets(priced_plane, **SECRETS)
     job = submit(priced_plane, secrets={"OWN": "old-value"})
-    given(priced_plane, job)
+    delivered_secrets(priced_plane, job)
     priced_plane.service.change(job.id, {"secrets.OWN": "new-value"})
     priced_plane.run_passes(3)
-    assert given(priced_plane, job) == SECRETS | {"OWN": "new-value"}
+    assert delivered_secrets(priced_plane, job) == SECRETS | {"OWN": "new-value"}
 
 
-def test_a_retry_gets_the_current_secrets(priced_plane: PricedPlane, ended: Job) -> None:
+def test_a_retry_gets_the_current_secrets(priced_plane: PricedPlane, cancelled_job: Job) -> None:
     set_secrets(priced_plane, OTHER=None, ADDED="added-value")
-    assert given(priced_plane, priced_plane.submission.retry(ended.id)[0]) == {"TOKEN": "first-value", "ADDED": "added-value"}
+    assert delivered_secrets(priced_plane, priced_plane.submission.retry(cancelled_job.id)[0]) == {
+        "TOKEN": "first-value",
+        "ADDED": "added-value",
+    }
 
 
-def test_no_secret_follows_a_retry_into_another_project(priced_plane: PricedPlane, ended: Job) -> None:
-    assert given(priced_plane, priced_plane.submission.retry(ended.id, changes={"project": "default"})[0]) == {}
+def test_no_secret_follows_a_retry_into_another_project(priced_plane: PricedPlane, cancelled_job: Job) -> None:
+    assert delivered_secrets(priced_plane, priced_plane.submission.retry(cancelled_job.id, changes={"project": "default"})[0]) == {}
 
 
 def test_a_job_waits_until_a_secret_of_a_lost_key_is_replaced(priced_plane: PricedPlane) -> None:
@@ -82,4 +85,4 @@ def test_a_job_waits_until_a_secret_of_a_lost_key_is_replaced(priced_plane: Pric
     job = submit(priced_plane)
     assert "project set vision --secret TOKEN" in priced_plane.until(job, lambda now: now.reason == "NeedsAction").message
     set_secrets(priced_plane, TOKEN="second-value")
-    assert given(priced_plane, job) == {"TOKEN": "second-value"}
+    assert delivered_secrets(priced_plane, job) == {"TOKEN": "second-value"}

@@ -26,13 +26,13 @@ from tests.orchestrator.make import spec
 def test_a_job_that_cannot_be_saved_does_not_block_others(control_plane: SimulatedPlane) -> None:
     bad, good = control_plane.submit(), control_plane.submit()
 
-    class Picky(SqlStore):
+    class StoreWithPoisonedRow(SqlStore):
         def save_update(self, step: Any, fence: int) -> Job:
             if step.job.id == bad.id:
                 raise ValueError("a poisoned row")
             return super().save_update(step, fence)
 
-    loop = control_plane.reconciler(store=Picky(control_plane.store._engine))
+    loop = control_plane.reconciler(store=StoreWithPoisonedRow(control_plane.store._engine))
     loop.once()
     assert (control_plane.service.job(bad.id).state, control_plane.service.job(good.id).state) == (JobState.PENDING, JobState.STARTING)
     assert (loop.errors, sorted(control_plane.cluster.groups)) == (1, [(good.id, 1)])
@@ -86,7 +86,7 @@ def test_a_slow_action_blocks_nothing_and_is_not_duplicated(control_plane: Simul
 def test_a_failed_removal_is_reported_and_retried(control_plane: SimulatedPlane) -> None:
     job, remove = control_plane.submit(), control_plane.cluster.remove
     control_plane.run_passes(8)
-    control_plane.cluster.remove = lambda *_: _stuck()  # type: ignore[method-assign]
+    control_plane.cluster.remove = lambda *_: _raise_stuck_processes()  # type: ignore[method-assign]
     control_plane.service.cancel(job.id, 0.0)
     control_plane.run_passes(20)
     current = control_plane.service.job(job.id)
@@ -98,18 +98,18 @@ def test_a_failed_removal_is_reported_and_retried(control_plane: SimulatedPlane)
     assert control_plane.service.job(job.id).state is JobState.CANCELLED
 
 
-def _stuck() -> bool:
+def _raise_stuck_processes() -> bool:
     raise Unavailable("processes [71] on node n1 do not end")
 
 
-def test_a_step_that_finds_another_version_does_nothing(control_plane: SimulatedPlane) -> None:
+def test_a_version_conflict_creates_no_group_and_is_retried_soon(control_plane: SimulatedPlane) -> None:
     job = control_plane.submit()
 
-    class Late(SqlStore):
+    class ConflictingStore(SqlStore):
         def save_update(self, step: Any, fence: int) -> Job:
             raise VersionConflictError("changed")
 
-    loop = control_plane.reconciler(store=Late(control_plane.store._engine))
+    loop = control_plane.reconciler(store=ConflictingStore(control_plane.store._engine))
     assert loop.once() < 0.1
     assert (control_plane.service.job(job.id).state, control_plane.cluster.groups) == (JobState.PENDING, {})
 
@@ -180,7 +180,7 @@ def test_a_job_is_not_cancelled_while_a_group_of_an_earlier_attempt_is_there(con
     with engine.write_transaction(control_plane.store._engine) as connection:
         connection.execute(update(JOBS).where(JOBS.c.id == job.id).values(attempt=0, state="PENDING"))
         connection.execute(delete(ATTEMPTS).where(ATTEMPTS.c.job_id == job.id))
-    control_plane.cluster.remove = lambda *_: _stuck()  # type: ignore[method-assign]
+    control_plane.cluster.remove = lambda *_: _raise_stuck_processes()  # type: ignore[method-assign]
     control_plane.service.cancel(job.id)
     control_plane.run_passes(3)
     current = control_plane.service.job(job.id)

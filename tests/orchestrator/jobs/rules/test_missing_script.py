@@ -12,7 +12,7 @@ from orchestrator.jobs.spec.job_spec import JobSpec
 FILES = ["train.py", "run.sh", "old/train.py", "my code/", "my code/evaluate.py", "app/__main__.py", "tools.zip"]
 
 
-def check(command: str | list[str], **fields: Any) -> MissingScript | None:
+def find_missing_script(command: str | list[str], **fields: Any) -> MissingScript | None:
     spec = JobSpec.model_validate({"name": "a", "framework": "pytorch", "command": command, "bundle": "a" * 64} | fields)
     script = find_script(spec)
     return None if script is None else explain_missing(spec, script, FILES if spec.bundle else [])
@@ -38,11 +38,11 @@ def check(command: str | list[str], **fields: Any) -> MissingScript | None:
     ],
 )
 def test_what_may_run_is_accepted(command: str | list[str], fields: dict[str, Any]) -> None:
-    assert check(command, **fields) is None
+    assert find_missing_script(command, **fields) is None
 
 
 @pytest.mark.parametrize(
-    ("command", "fields", "refuses", "says"),
+    ("command", "fields", "refuses", "message_part"),
     [
         ("python trian.py", {}, True, "trian.py is not in the job's code"),
         ("python3 -u old/trian.py", {}, True, "old/trian.py is not"),
@@ -53,8 +53,8 @@ def test_what_may_run_is_accepted(command: str | list[str], fields: dict[str, An
         ("python train.py", {"bundle": None}, False, "-F code=@code.zip"),
     ],
 )
-def test_a_missing_script_is_named(command: str, fields: dict[str, Any], refuses: bool, says: str) -> None:
-    missing = check(command, **fields)
+def test_a_missing_script_is_named(command: str, fields: dict[str, Any], refuses: bool, message_part: str) -> None:
+    missing = find_missing_script(command, **fields)
     assert missing is not None
     assert missing.refuses == refuses
-    assert says in missing.message
+    assert message_part in missing.message

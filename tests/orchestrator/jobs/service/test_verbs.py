@@ -46,7 +46,7 @@ def test_a_second_cancel_may_only_shorten_the_grace(control_plane: SimulatedPlan
     assert messages == ["KeepStep cancelled the job", *(f"KeepStep shortened the grace period to {s} s" for s in (40, 5))]
 
 
-STANDING = {
+STATE_AND_STOP = {
     EffectiveState.PENDING: (JobState.PENDING, None),
     EffectiveState.ACTIVE: (JobState.RUNNING, None),
     EffectiveState.SUSPENDING: (JobState.RUNNING, Stop(StopCause.SUSPEND)),
@@ -59,16 +59,16 @@ STANDING = {
 
 @pytest.mark.parametrize(("verb", "at"), [(verb, at) for verb in TABLE for at in EffectiveState])
 def test_every_verb_does_what_its_table_says(control_plane: SimulatedPlane, verb: JobVerb, at: EffectiveState) -> None:
-    state, stop = STANDING[at]
+    state, stop = STATE_AND_STOP[at]
     job = control_plane.submit()
     known = control_plane.store.save_intent(replace(job, stop=stop), JobEvent(job.id, 1.0, "Wanted", "so it was"))
     control_plane.store.save_update(
         JobUpdate(replace(known, state=state, ended_at=1.0 if state.final else None), None), control_plane.lease.require()
     )
-    before, said = control_plane.service.job(job.id), TABLE[verb][at]
+    before, expected = control_plane.service.job(job.id), TABLE[verb][at]
     service = {JobVerb.RETRY: control_plane.submission, JobVerb.DELETE: control_plane.deletion}.get(verb, control_plane.service)
-    if not isinstance(said, VerbEffect):
-        assert error_code(getattr(service, verb), job.id) == said
+    if not isinstance(expected, VerbEffect):
+        assert error_code(getattr(service, verb), job.id) == expected
         assert control_plane.service.job(job.id) == before
         return
     getattr(service, verb)(job.id)
@@ -78,7 +78,7 @@ def test_every_verb_does_what_its_table_says(control_plane: SimulatedPlane, verb
     elif verb is JobVerb.DELETE:
         assert error_code(control_plane.service.job, job.id) == "job_not_found"
     else:
-        assert (control_plane.service.job(job.id) == before) == (said is VerbEffect.ALREADY)
+        assert (control_plane.service.job(job.id) == before) == (expected is VerbEffect.ALREADY)
 
 
 @pytest.mark.slow

@@ -22,7 +22,7 @@ def errors_for(**changes: Any) -> dict[str, str]:
     return {p.field: p.message for p in found}
 
 
-HIDDEN = "\x9b\xad\u200b\u200e\u200f\u202a\u202e\u2060\u2066\u2069\ufeff\U000e0041"
+INVISIBLE_CHARACTERS = "\x9b\xad\u200b\u200e\u200f\u202a\u202e\u2060\u2066\u2069\ufeff\U000e0041"
 
 
 @pytest.mark.parametrize("name", ["训练🚀", "e\u0301", "-rf", "CON.", "a b", "x" * 200, "job-1", "ＪＯＢ", "job-aaaaaaaaaaaaa"])
@@ -33,7 +33,7 @@ def test_a_name_is_kept_exactly(name: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("name", "says"),
+    ("name", "message_part"),
     [
         ("", "too short"),
         (" ", "space"),
@@ -44,19 +44,19 @@ def test_a_name_is_kept_exactly(name: str) -> None:
         ("a\x00b", "contains the invisible character U+0000"),
         ("a\u2028b", "contains the invisible character U+2028"),
         ("a\x7f", "contains the invisible character U+007F"),
-        *((f"a{mark}b", f"contains the invisible character U+{ord(mark):04X}; remove it") for mark in HIDDEN),
+        *((f"a{mark}b", f"contains the invisible character U+{ord(mark):04X}; remove it") for mark in INVISIBLE_CHARACTERS),
         ("\ud800", "surrogates"),
         ("job-abcdefghijk2", "job id"),
         (7, "string"),
         (None, "string"),
     ],
 )
-def test_a_name_that_cannot_be_used(name: object, says: str) -> None:
-    assert says in errors_for(name=name)["name"]
+def test_an_invalid_name_is_refused_with_the_reason(name: object, message_part: str) -> None:
+    assert message_part in errors_for(name=name)["name"]
 
 
 @pytest.mark.parametrize(
-    ("command", "field", "says"),
+    ("command", "field", "message_part"),
     [
         ([], "command", "1 to 1000"),
         ([""], "command", "first"),
@@ -69,11 +69,11 @@ def test_a_name_that_cannot_be_used(name: object, says: str) -> None:
         (None, "command", "list"),
     ],
 )
-def test_a_command_that_cannot_be_run(command: object, field: str, says: str) -> None:
-    assert says in errors_for(command=command)[field]
+def test_an_invalid_command_is_refused_with_the_reason(command: object, field: str, message_part: str) -> None:
+    assert message_part in errors_for(command=command)[field]
 
 
-NONSENSE: list[tuple[str, str, Any]] = [
+INVALID_VALUES: list[tuple[str, str, Any]] = [
     ("resources", "nodes", 0),
     ("resources", "nodes", -1),
     ("resources", "nodes", 1.5),
@@ -113,8 +113,8 @@ NONSENSE: list[tuple[str, str, Any]] = [
 ]
 
 
-@pytest.mark.parametrize(("section", "field", "value"), NONSENSE)
-def test_nonsense_is_named_by_its_field(section: str, field: str, value: object) -> None:
+@pytest.mark.parametrize(("section", "field", "value"), INVALID_VALUES)
+def test_an_invalid_value_is_reported_under_its_field(section: str, field: str, value: object) -> None:
     assert list(errors_for(**{section: {field: value}})) == [f"{section}.{field}"]
 
 
@@ -140,7 +140,7 @@ def test_the_strategy_follows_the_framework(framework: str, given: str | None, c
 
 
 WITH_ROLES = {"framework": "tensorflow", "strategy": "parameter_server", "roles": {"worker": 2}}
-WITH_SECRETS = [
+URLS_WITH_SECRETS = [
     "ftp://bob:hunter2@host/x",
     *(f"s3://bucket/x?{name}=hunter2" for name in ("secret", "password", "pwd", "key", "token", "a=1&aws_secret_access_key", "%74oken")),
     "abfs://files@account.dfs.core.windows.net/x?sv=2026-01-01&se=2027&sr=c&sig=hunter2%3D",
@@ -150,7 +150,7 @@ WITH_SECRETS = [
 
 
 @pytest.mark.parametrize(
-    ("changes", "field", "says"),
+    ("changes", "field", "message_part"),
     [
         ({"framework": "mxnet"}, "framework", "not one of"),
         ({"framework": "tensorflow", "strategy": "parameter_server"}, "roles", "is required"),
@@ -177,7 +177,7 @@ WITH_SECRETS = [
         ({"checkpoint": {"storage": "file://here"}}, "checkpoint.storage", "absolute"),
         ({"checkpoint": {"storage": "ftp://bob:pw@host/x"}}, "checkpoint.storage", "must not contain a password"),
         ({"checkpoint": {"storage": "ftp://bob:p/w@host/x"}}, "checkpoint.storage", "must not contain a password"),
-        *(({"checkpoint": {"storage": url}}, "checkpoint.storage", "put credentials into") for url in WITH_SECRETS),
+        *(({"checkpoint": {"storage": url}}, "checkpoint.storage", "put credentials into") for url in URLS_WITH_SECRETS),
         ({"env": {"A": None}}, "env.A", "has no value; give one"),
         ({"env": {"1A": "x"}}, "env.1A", "letters"),
         ({"env": {"A": True}}, "env.A", "quotes"),
@@ -190,14 +190,14 @@ WITH_SECRETS = [
         ({"checkpoint": {"storage": "/data\u200b"}}, "checkpoint.storage", "contains the invisible character U+200B"),
     ],
 )
-def test_what_cannot_be_run_says_what_can(changes: dict[str, Any], field: str, says: str) -> None:
+def test_an_invalid_spec_gets_one_error_that_explains_it(changes: dict[str, Any], field: str, message_part: str) -> None:
     found = errors_for(**changes)
     assert list(found) == [field]
-    assert says in found[field]
+    assert message_part in found[field]
 
 
 def test_an_error_repeats_no_secret_of_a_url() -> None:
-    for url in WITH_SECRETS:
+    for url in URLS_WITH_SECRETS:
         assert "hunter2" not in errors_for(checkpoint={"storage": url})["checkpoint.storage"]
 
 
@@ -209,7 +209,7 @@ def test_storage_without_a_secret_is_taken(url: str) -> None:
 
 
 def test_a_url_with_a_secret_in_the_environment_is_not_shown() -> None:
-    env = {f"URL_{number}": url for number, url in enumerate(WITH_SECRETS)} | {"DOCS": "https://x.org/a?page=2"}
+    env = {f"URL_{number}": url for number, url in enumerate(URLS_WITH_SECRETS)} | {"DOCS": "https://x.org/a?page=2"}
     spec = JobSpec.model_validate({**BASE, "env": env})
     assert [name for name, value in dump_redacted_spec(spec)["env"].items() if value is not None] == ["DOCS"]
 

@@ -15,7 +15,7 @@ BASE = {"name": "a", "framework": "plain", "command": ["true"]}
 
 
 @pytest.mark.parametrize(
-    ("runtime", "field", "said"),
+    ("runtime", "field", "message_part"),
     [
         ({"python": 3.12}, "runtime.python", "put it in quotes"),
         ({"python": "3.9"}, "runtime.python", '"3.10" or newer'),
@@ -28,11 +28,11 @@ BASE = {"name": "a", "framework": "plain", "command": ["true"]}
         ({"venv": "/x", "inherit": True}, "runtime.inherit", "remove one"),
     ],
 )
-def test_a_mistake_names_the_field_and_the_remedy(runtime: dict[str, Any], field: str, said: str) -> None:
+def test_a_mistake_names_the_field_and_the_remedy(runtime: dict[str, Any], field: str, message_part: str) -> None:
     with pytest.raises(ValidationError) as caught:
         JobSpec.model_validate(BASE | {"runtime": runtime})
     (problem,) = list_field_errors(caught.value)
-    assert (problem.field, said in problem.message, "hunter2" in problem.message) == (field, True, False)
+    assert (problem.field, message_part in problem.message, "hunter2" in problem.message) == (field, True, False)
 
 
 def test_a_retry_can_add_a_runtime() -> None:

@@ -21,7 +21,7 @@ def test_figures_are_those_of_the_rows(store: SqlStore) -> None:
     assert (figures.checkpoints, figures.unreachable) == (1, 1)
 
 
-def test_ages_of_waits_and_checkpoints(store: SqlStore) -> None:
+def test_figures_date_the_oldest_wait_and_each_running_jobs_last_checkpoint(store: SqlStore) -> None:
     jobs = [store.add_job(replace(new_job(number), created_at=T0), submitted(new_job(number)), None, "h")[0] for number in range(4)]
     rows = [(JobState.RUNNING, 20, (8, 16)), (JobState.RUNNING, 20, ()), (JobState.RUNNING, None, ()), (JobState.PENDING, 20, (8,))]
     for job, (state, best_step, steps) in zip(jobs, rows, strict=True):

@@ -16,7 +16,7 @@ from orchestrator.jobs.model.actions import JobUpdate
 from orchestrator.jobs.model.entities import Job, JobEvent
 from orchestrator.jobs.model.states import AttemptState, JobState
 from orchestrator.jobs.store.sql_store import SqlStore
-from tests.orchestrator.database.values import FENCE, T0, checkpoint, full_step, incident, new_job, ordered, submitted
+from tests.orchestrator.database.values import FENCE, T0, checkpoint, full_step, incident, new_job, submitted, with_stop_request
 
 
 @pytest.fixture
@@ -30,8 +30,8 @@ def _history(store: SqlStore, job: Job) -> list[str]:
     return [event.reason for event in store.events(job.id, 50, None)[0]]
 
 
-def test_a_step_decided_on_an_old_version_is_refused_whole(store: SqlStore, job: Job) -> None:
-    asked = store.save_intent(ordered(job), JobEvent(job.id, T0, "Stopping", "by the user"))
+def test_an_update_of_an_old_version_is_refused_whole(store: SqlStore, job: Job) -> None:
+    asked = store.save_intent(with_stop_request(job), JobEvent(job.id, T0, "Stopping", "by the user"))
     with pytest.raises(VersionConflictError, match=f"{job.id} has changed since version 1"):
         store.save_update(full_step(job), FENCE)
     assert store.job(job.id) == asked
@@ -42,7 +42,7 @@ def test_a_step_decided_on_an_old_version_is_refused_whole(store: SqlStore, job:
 def test_intent_on_an_old_version_is_refused_whole(store: SqlStore, job: Job) -> None:
     saved = store.save_update(full_step(job), FENCE)
     with pytest.raises(VersionConflictError):
-        store.save_intent(ordered(job), JobEvent(job.id, T0, "Stopping", "by the user"))
+        store.save_intent(with_stop_request(job), JobEvent(job.id, T0, "Stopping", "by the user"))
     assert store.job(job.id) == saved
     assert "Stopping" not in _history(store, job)
 
@@ -113,7 +113,7 @@ def test_open_jobs_are_those_that_still_need_work(store: SqlStore) -> None:
     }
 
 
-def spoil(engine: Engine, table: Table, job: Job, **columns: str) -> None:
+def corrupt_row(engine: Engine, table: Table, job: Job, **columns: str) -> None:
     """Corrupt a row, as a newer version or a manual edit might."""
     owner = table.c.id if table is JOBS else table.c.job_id
     with write_transaction(engine) as connection:
@@ -124,7 +124,7 @@ def test_a_job_that_cannot_be_read_does_not_hide_the_others(engine: Engine, stor
     jobs = [new_job(number) for number in range(4)]
     for job in jobs:
         store.add_job(job, submitted(job), None, "h")
-    spoil(engine, JOBS, jobs[2], spec='{"name": 3}')
+    corrupt_row(engine, JOBS, jobs[2], spec='{"name": 3}')
     assert [job.id for job in store.open_jobs()[0]] == [jobs[0].id, jobs[1].id, jobs[3].id]
     first, cursor = store.jobs(None, {}, 2, None)
     second, end = store.jobs(None, {}, 2, cursor)
@@ -139,8 +139,8 @@ def test_a_history_is_shown_without_what_cannot_be_read(engine: Engine, store: S
     first = full_step(job)
     assert first.attempt is not None
     saved = store.save_update(replace(first, attempt=replace(first.attempt, number=1), incidents=(incident(job, generation=2),)), FENCE)
-    spoil(engine, ATTEMPTS, job, state="DREAMING")
-    spoil(engine, INCIDENTS, job, phases_ms="[")
+    corrupt_row(engine, ATTEMPTS, job, state="DREAMING")
+    corrupt_row(engine, INCIDENTS, job, phases_ms="[")
     store.save_update(full_step(saved), FENCE)
     assert [attempt.number for attempt in store.attempts(job.id)] == [2]
     assert store.incidents(job.id, 5, None) == ([incident(job)], None)
@@ -166,7 +166,7 @@ def test_messages_are_saved_in_bulk_except_for_jobs_that_changed_meanwhile(store
     others = [new_job(number) for number in (2, 3)]
     for other in others:
         store.add_job(other, submitted(other), None, "h")
-    asked = store.save_intent(ordered(job), JobEvent(job.id, T0, "Stopping", "by the user"))
+    asked = store.save_intent(with_stop_request(job), JobEvent(job.id, T0, "Stopping", "by the user"))
     updated = [replace(each, message=f"position {n}", look_again_at=T0, name="other") for n, each in enumerate([job, *others])]
     store.save_explanations(updated, FENCE)
     assert store.job(job.id) == asked

@@ -23,7 +23,7 @@ def _add(store: SqlStore, number: int, **fields: Any) -> Job:
     return job
 
 
-def _all(page: Callable[[str | None], tuple[list[Any], str | None]], between: Callable[[], object] = lambda: None) -> list[Any]:
+def _read_all_pages(page: Callable[[str | None], tuple[list[Any], str | None]], between: Callable[[], object] = lambda: None) -> list[Any]:
     items, cursor = page(None)
     while cursor is not None:
         between()
@@ -38,7 +38,7 @@ def test_active_jobs_come_first_at_every_page_size(store: SqlStore) -> None:
         _add(store, n, state=s, created_at=T0 + n, ended_at=T0 + 99 - n if s.final else None) for n, s in enumerate(map(JobState, states))
     ]
     for limit in (1, 2, 3, 10):
-        found = _all(lambda cursor, limit=limit: store.jobs(None, {}, limit, cursor, active_first=True))
+        found = _read_all_pages(lambda cursor, limit=limit: store.jobs(None, {}, limit, cursor, active_first=True))
         assert [jobs.index(job) for job in found] == [5, 6, 2, 8, 9, 1, 4, 7, 0, 3]
 
 
@@ -53,7 +53,7 @@ def test_jobs_come_newest_first_and_once_while_others_are_added(store: SqlStore)
     # Three share an instant, so the page border falls between equals.
     old = [_add(store, number, created_at=T0 + number // 3) for number in range(10)]
     added = iter(range(100, 200))
-    found = _all(lambda cursor: store.jobs(None, {}, 3, cursor), between=lambda: _add(store, next(added)))
+    found = _read_all_pages(lambda cursor: store.jobs(None, {}, 3, cursor), between=lambda: _add(store, next(added)))
     assert [job.id for job in found] == [job.id for job in sorted(old, key=lambda job: (job.created_at, job.id), reverse=True)]
 
 
@@ -63,7 +63,7 @@ def test_filters_hold_over_pages(store: SqlStore) -> None:
         if number % 3 == 0:
             store.save_update(JobUpdate(replace(job, state=JobState.RUNNING), None), FENCE)
     wanted = [new_job(number).id for number in (9, 3)]
-    found = _all(lambda cursor: store.jobs("RUNNING", {"team": "b", "tier": "x"}, 1, cursor))
+    found = _read_all_pages(lambda cursor: store.jobs("RUNNING", {"team": "b", "tier": "x"}, 1, cursor))
     assert [job.id for job in found] == wanted
     assert store.jobs("RUNNING", {"team": "b", "tier": "y"}, 5, None) == ([], None)
     assert store.jobs("NOSUCH", {}, 5, None) == ([], None)
@@ -84,11 +84,11 @@ def test_histories_page_in_order(store: SqlStore) -> None:
             FENCE,
         )
         store.save_intent(replace(other, version=1 + number), JobEvent(other.id, T0, "Other", "another job"))
-    events = _all(lambda cursor: store.events(job.id, 3, cursor))
+    events = _read_all_pages(lambda cursor: store.events(job.id, 3, cursor))
     assert [event.reason for event in events] == ["Queued", *(f"E{number}" for number in range(7))]
-    incidents = _all(lambda cursor: store.incidents(job.id, 2, cursor))
+    incidents = _read_all_pages(lambda cursor: store.incidents(job.id, 2, cursor))
     assert [found.generation for found in incidents] == list(range(7))
-    checkpoints = _all(lambda cursor: store.checkpoints(job.id, 2, cursor))
+    checkpoints = _read_all_pages(lambda cursor: store.checkpoints(job.id, 2, cursor))
     assert [found.step for found in checkpoints] == list(range(6, -1, -1))
 
 

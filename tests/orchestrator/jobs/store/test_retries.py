@@ -17,7 +17,7 @@ from tests.orchestrator.database.values import FENCE, T0, new_job, submitted
 from workers.contract.messages import Origin
 
 
-def parent_in(store: SqlStore) -> Job:
+def add_failed_job(store: SqlStore) -> Job:
     job = new_job(1)
     store.add_job(job, submitted(job), None, "h")
     return store.save_update(JobUpdate(replace(job, state=JobState.FAILED, ended_at=T0), None), FENCE)
@@ -33,7 +33,7 @@ def add(store: SqlStore, job: Job, key: str | None = None, asked: str = "h") -> 
 
 
 def test_a_retry_is_the_same_one_until_it_has_ended(store: SqlStore) -> None:
-    parent = parent_in(store)
+    parent = add_failed_job(store)
     first = retry_of(parent, 2)
     assert add(store, first) == (first, True)
     assert add(store, retry_of(parent, 3)) == (first, False)
@@ -51,7 +51,7 @@ def test_a_retry_is_the_same_one_until_it_has_ended(store: SqlStore) -> None:
 
 
 def test_twenty_retries_at_once_are_one(store: SqlStore) -> None:
-    parent, start = parent_in(store), Barrier(20)
+    parent, start = add_failed_job(store), Barrier(20)
 
     def ask(number: int) -> tuple[Job, bool]:
         start.wait()
@@ -64,7 +64,7 @@ def test_twenty_retries_at_once_are_one(store: SqlStore) -> None:
 
 
 def test_a_job_stays_until_its_retry_has_a_checkpoint(store: SqlStore) -> None:
-    parent = parent_in(store)
+    parent = add_failed_job(store)
     child, _ = add(store, retry_of(parent, 2))
     assert [dependent.id for dependent in store.begin_delete(parent.id, T0)] == [child.id]
     assert store.job(parent.id) == parent

@@ -19,13 +19,13 @@ from tests.orchestrator.database.values import (
     checkpoint,
     full_step,
     incident,
-    known,
     new_job,
-    ordered,
     rank,
     retried,
     spec,
     submitted,
+    tracked_checkpoint,
+    with_stop_request,
 )
 
 NAMES = ("训练🚀", "e\u0301", "é", "-rf", "CON.", "a'; DROP TABLE jobs; --", 'quo"te', "%s {} \\n", "x" * 200, "İi̇", "عربى")
@@ -41,7 +41,7 @@ def test_every_field_comes_back(store: SqlStore) -> None:
     store.add_job(parent, submitted(parent), None, "h")
     store.save_update(JobUpdate(replace(parent, state=JobState.FAILED), None), FENCE)
     store.add_job(job, submitted(job), None, "h")
-    asked = store.save_intent(ordered(job), JobEvent(job.id, T0, "Stopping", "by the user"))
+    asked = store.save_intent(with_stop_request(job), JobEvent(job.id, T0, "Stopping", "by the user"))
     step = full_step(asked)
     saved = store.save_update(step, FENCE)
 
@@ -49,7 +49,10 @@ def test_every_field_comes_back(store: SqlStore) -> None:
     assert store.job(job.id) == saved
     assert store.attempts(job.id) == [step.attempt]
     assert store.incidents(job.id, 10, None) == (list(step.incidents), None)
-    assert store.checkpoints(job.id, 10, None)[0] == [known(job, 17), known(job, 16, verified_at=T0 + 7, problem="flipped é\\x00")]
+    assert store.checkpoints(job.id, 10, None)[0] == [
+        tracked_checkpoint(job, 17),
+        tracked_checkpoint(job, 16, verified_at=T0 + 7, problem="flipped é\\x00"),
+    ]
     found, _ = store.events(job.id, 10, None)
     assert [replace(event, id=None) for event in found] == [
         submitted(job),
@@ -62,7 +65,7 @@ def test_every_field_comes_back(store: SqlStore) -> None:
 
 def test_the_values_above_leave_no_field_at_its_default() -> None:
     job = new_job(1)
-    step = full_step(ordered(retried(job)))
+    step = full_step(with_stop_request(retried(job)))
     assert _defaults_left(step.job) == [
         "version",
         "cost_limit",
@@ -118,7 +121,7 @@ def test_raw_program_output_never_makes_a_write_fail(store: SqlStore) -> None:
     assert attempt.ranks[0].error.message.endswith("\\udcff é")
 
 
-def test_questions_that_no_database_can_hold_find_nothing(store: SqlStore) -> None:
+def test_a_query_with_a_nul_or_a_surrogate_finds_nothing(store: SqlStore) -> None:
     for text in ("a\0b", "\udcff"):
         assert store.job(text) is None
         assert store.jobs(None, {text: "x"}, 5, None) == ([], None)

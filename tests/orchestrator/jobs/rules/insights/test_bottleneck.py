@@ -15,13 +15,14 @@ from workers.contract.messages import RankReport, RankState
 
 
 def rank(data: float | None = 0, waits: float | None = 0, **others: Any) -> StepTimes:
+    """Return a rank's times over 100 steps in 100 s, so seconds are also percent. ``waits`` is communication."""
     return StepTimes(**{"steps": 100, "seconds": 100.0} | others, data_wait=data, communication=waits)
 
 
 CASES = {
     "data": ([rank(34), rank(35)], "data", "Waiting for data takes 34 % of each step. Raise the DataLoader's num_workers"),
     "data at the threshold": ([rank(10)], "data", "10 %"),
-    "all just below": ([rank(9, 9, checkpoint=4)] * 2, "compute", "78 %"),
+    "all losses just below their thresholds": ([rank(9, 9, checkpoint=4)] * 2, "compute", "78 %"),
     "communication": ([rank(0, 30), rank(0, 33)], "communication", "30 %"),
     "the largest loss wins": ([rank(15, 30, checkpoint=20)] * 2, "communication", "30 %"),
     "checkpoint": ([rank(checkpoint=5)], "checkpoint", "5 %"),
@@ -33,9 +34,9 @@ CASES = {
     ),
     "one of two nodes is slow": ([rank(0, 40), rank(0, 40), rank(), rank()], "slow_rank", "keepstep node get gpu-2"),
     "slow data on one rank": ([rank(40), rank(0, 40)], "slow_rank", "waits longer for data"),
-    "the same with unseen waits": ([rank(40, None), rank(0, None)], "data", "40 %"),
+    "slow data on one rank, communication unseen": ([rank(40, None), rank(0, None)], "data", "40 %"),
     "one rank evaluates": ([rank(between_steps=50), rank(0, 50)], "compute", "100 %"),
-    "the same with a barrier": ([rank(between_steps=50), rank()], "compute", "100 %"),
+    "one rank evaluates behind a barrier": ([rank(between_steps=50), rank()], "compute", "100 %"),
     "phases are not part of a step": ([rank(8, between_steps=30, compile=30)], "data", "20 %"),
     "data unseen": ([rank(None)], "unknown", "waits for data"),
     "communication unseen": ([rank(0, None)] * 2, "unknown", "waits for communication"),
@@ -49,7 +50,7 @@ CASES = {
 
 
 @pytest.mark.parametrize(("times", "kind", "words"), CASES.values(), ids=CASES)
-def test_verdict(times: list[StepTimes | None], kind: str, words: str) -> None:
+def test_the_verdict_names_the_largest_loss_of_step_time(times: list[StepTimes | None], kind: str, words: str) -> None:
     found = bottleneck_for(*times)
     assert found.kind == kind
     assert words in f"{found.message} {found.next_step}"

@@ -14,14 +14,16 @@ from workers.contract.protection import ProtectionState, Rollback
 @pytest.mark.parametrize(
     ("cause", "step", "generations", "is_over"),
     [
-        pytest.param("non_finite", 300, [2], True, id="well past it"),
-        pytest.param("non_finite", 140, [2], False, id="it may still return"),
-        pytest.param("non_finite", 300, [2, 3], False, id="it has returned"),
+        pytest.param("non_finite", 300, [2], True, id="well past the bad step"),
+        pytest.param("non_finite", 140, [2], False, id="just past the bad step"),
+        pytest.param("non_finite", 300, [2, 3], False, id="NaN has returned"),
         pytest.param("non_finite", 300, [2, 2], False, id="an earlier warning had no rollback"),
         pytest.param("replicas_differ", 300, [2], False, id="a rollback for another cause"),
     ],
 )
-def test_diverged_is_over(cause: str, step: int, generations: list[int], is_over: bool) -> None:
+def test_a_divergence_warning_is_over_once_training_is_well_past_its_rollback(
+    cause: str, step: int, generations: list[int], is_over: bool
+) -> None:
     protection = ProtectionState(rollbacks=(Rollback(cause, 1, 2, good_step=100, bad_step=130, is_done=True),))
     running = job(JobState.RUNNING, best_step=step, checkpoint_step=step, protection=protection)
     warnings = [JobEvent(running.id, 0.0, "Diverged", "NaN", attempt=1, generation=each) for each in generations]

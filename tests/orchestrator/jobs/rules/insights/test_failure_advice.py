@@ -17,7 +17,7 @@ WITH_CODE = spec(bundle="0" * 64)
 FAILED_REHEARSAL = ProtectionState(rehearsal=Rehearsal(0, Verification.DIFFERS))
 
 
-def repeated(kind: FailureClass) -> dict[str, Any]:
+def budget_spent_on(kind: FailureClass) -> dict[str, Any]:
     return {"reason": "BudgetSpent", "failures": (Failure(0.0, kind, "cause", "signature", 1),)}
 
 
@@ -28,7 +28,7 @@ def repeated(kind: FailureClass) -> dict[str, Any]:
         ({"reason": "UserError", "protection": FAILED_REHEARSAL}, " --set rehearse=false"),
         ({"reason": "Incomplete"}, ""),
         ({"reason": "RunTimeout", "spec": WITH_CODE}, ""),
-        (repeated(FailureClass.OUT_OF_MEMORY), ""),
+        (budget_spent_on(FailureClass.OUT_OF_MEMORY), ""),
     ],
 )
 def test_the_advice_ends_with_the_command(facts: dict[str, Any], options: str) -> None:
@@ -36,6 +36,6 @@ def test_the_advice_ends_with_the_command(facts: dict[str, Any], options: str) -
     assert str(advise_after_failure(failed)).endswith(f"`keepstep retry {failed.id}{options}`")
 
 
-@pytest.mark.parametrize("facts", [repeated(FailureClass.INFRASTRUCTURE), {"reason": "NoValidCheckpoint"}, {"reason": "NonFinite"}])
-def test_other_failures_get_none(facts: dict[str, Any]) -> None:
+@pytest.mark.parametrize("facts", [budget_spent_on(FailureClass.INFRASTRUCTURE), {"reason": "NoValidCheckpoint"}, {"reason": "NonFinite"}])
+def test_other_failures_get_no_advice(facts: dict[str, Any]) -> None:
     assert advise_after_failure(job(JobState.FAILED, **facts)) is None

@@ -71,7 +71,7 @@ class Training:
         ("ab", "bbbb", {"cause": "agent_lost", "blamed_rank": None}, ""),
     ],
 )
-def test_which_crashes_move_a_job(nodes: str, crashes: str, changes: dict[str, Any], unwanted: str) -> None:
+def test_repeated_crashes_that_point_to_one_node_move_the_job(nodes: str, crashes: str, changes: dict[str, Any], unwanted: str) -> None:
     training = Training(nodes)
     training.crash(crashes, **changes)
     assert (training.unwanted, len(training.events)) == (unwanted, len(unwanted))
@@ -108,7 +108,7 @@ def test_a_job_avoids_a_node_for_a_day() -> None:
 @pytest.mark.parametrize(
     ("stretches", "unwanted"),
     [
-        pytest.param([(150, 3, "b")], "b", id="it stays slow"),
+        pytest.param([(150, 3, "b")], "b", id="one node stays slow"),
         pytest.param([(80, 3, "b"), (80, 1)] * 3, "", id="busy moments"),
         pytest.param([(40, 3, "a"), (40, 3, "b")] * 5, "", id="nodes take turns"),
         pytest.param([(900, 1.15, "b")], "", id="a little slower"),
@@ -116,7 +116,8 @@ def test_a_job_avoids_a_node_for_a_day() -> None:
         pytest.param([(300, 3)], "", id="all are slow"),
     ],
 )
-def test_which_slowness_moves_a_job(stretches: list[tuple[Any, ...]], unwanted: str) -> None:
+def test_only_a_node_that_stays_much_slower_moves_the_job(stretches: list[tuple[Any, ...]], unwanted: str) -> None:
+    """A stretch has the arguments of ``Training.train``: seconds, step time, slow node, median step time."""
     training = Training()
     for stretch in stretches:
         training.train(*stretch)
@@ -136,15 +137,15 @@ def test_a_job_without_snapshots_moves_only_at_a_failure() -> None:
 @pytest.mark.parametrize(
     ("stretches", "slowdowns"),
     [
-        pytest.param([(120, 1), (600, 1.3)], 1, id="once"),
+        pytest.param([(120, 1), (600, 1.3)], 1, id="one episode"),
         pytest.param([(200, 1), (200, 2)] * 2, 2, id="two episodes"),
         pytest.param([(120, 1), (600, 1.2)], 0, id="less than a fifth"),
-        pytest.param([(120, 1), (100, 5)] * 2, 0, id="short"),
+        pytest.param([(120, 1), (100, 5)] * 2, 0, id="short episodes"),
         pytest.param([(60, 0.1), (300, 1)], 0, id="fast first steps"),
         pytest.param([(120, 1), (300, 3, "", 1)], 0, id="evaluations"),
     ],
 )
-def test_slowdowns(stretches: list[tuple[Any, ...]], slowdowns: int) -> None:
+def test_a_large_lasting_slowdown_is_reported_once_per_episode(stretches: list[tuple[Any, ...]], slowdowns: int) -> None:
     training = Training()
     for stretch in stretches:
         training.train(*stretch)
@@ -152,7 +153,7 @@ def test_slowdowns(stretches: list[tuple[Any, ...]], slowdowns: int) -> None:
 
 
 @pytest.mark.parametrize(("nodes", "events"), [("a", ()), ("ab", (GroupEvent(1, NOW, "StageStarted", ""),))], ids=["resize", "stage"])
-def test_other_work_has_its_own_speed(nodes: str, events: tuple[GroupEvent, ...]) -> None:
+def test_a_resize_or_a_new_stage_is_no_slowdown(nodes: str, events: tuple[GroupEvent, ...]) -> None:
     training = Training()
     training.train(200)
     training.nodes = nodes

@@ -12,8 +12,8 @@ from orchestrator.jobs.model.actions import JobUpdate
 from orchestrator.jobs.rules.insights.advice import select_job_warnings
 from orchestrator.jobs.rules.lifecycle.report_validation import EVENT_REASONS
 from orchestrator.notifications.rules import build_job_notifications
-from tests.orchestrator.decisions import look, running
-from tests.orchestrator.make import NOW, attempt, seen, spec
+from tests.orchestrator.decisions import decide, running
+from tests.orchestrator.make import NOW, attempt, group_view, spec
 from workers.contract.messages import RankReport, RankState, SafeSteps, SaveProgress
 from workers.contract.protection import ProtectionState
 
@@ -33,17 +33,18 @@ def train(
     for version, step in enumerate(steps, 1):
         facts = {"safe": SafeSteps(step, step, step), "save_costs": MeasuredSaves(1, 0.01, 0.001)}
         ranks = tuple(RankReport(n, n, f"n{n}", 0, 0, 1, RankState.RUNNING, step_seconds=step_s, **facts) for n in range(2))
-        view = seen(
+        view = group_view(
             version=version, ranks=ranks, step=step, checkpoint_step=stored(step), 
             saving=SaveProgress(1, written(step), 10**6) if written(step) else None,
             protection=ProtectionState(report=ProtectionReport(level, "", "")),
         )  # fmt: skip
-        decided = look(decided.job, decided.attempt, view, now=NOW + 3600 * version)
+        decided = decide(decided.job, decided.attempt, view, now=NOW + 3600 * version)
         found += [decided] * len(decided.events)
     return found
 
 
-def stops(first: int, last: int = 10**6) -> StepOf:
+def stuck_at(first: int, last: int = 10**6) -> StepOf:
+    """The stored step stays at ``first`` until training reaches ``last``."""
     return lambda step: first if first <= step < last else step
 
 
@@ -51,30 +52,30 @@ def stops(first: int, last: int = 10**6) -> StepOf:
     ("facts", "event_steps"),
     [
         pytest.param({}, [], id="healthy"),
-        pytest.param({"stored": stops(100, 700)}, [320, 700], id="checkpoints"),
-        pytest.param({"stored": stops(0)}, [240], id="never a checkpoint"),
+        pytest.param({"stored": stuck_at(100, 700)}, [320, 700], id="checkpoints stop and return"),
+        pytest.param({"stored": stuck_at(0)}, [240], id="never a checkpoint"),
         pytest.param({"stored": lambda step: step // 400 * 400}, [240, 400, 620, 800], id="two episodes"),
         pytest.param({"stored": lambda step: 15 if step < 500 else 5}, [240], id="a rollback saves nothing"),
         pytest.param({"stored": lambda step: 100, "steps": [*range(100, 221, 20)] * 2}, [], id="repeated steps count once"),
-        pytest.param({"stored": stops(100), "steps": [*range(100, 221, 20), *range(160, 400, 20)]}, [320], id="a restart hides nothing"),
-        pytest.param({"stored": stops(100), "step_s": 0.01}, [], id="only seconds are at risk"),
-        pytest.param({"stored": stops(100), "written": int}, [], id="a slow write"),
-        pytest.param({"stored": stops(100), "written": lambda step: step % 60}, [320], id="writes that fail halfway"),
-        pytest.param({"stored": stops(100), "every_steps": None, "every_seconds": None}, [], id="no checkpoints wanted"),
-        pytest.param({"stored": stops(100), "every_steps": None, "every_seconds": 300}, [720], id="by time"),
-        pytest.param({"stored": stops(0), "every_steps": "auto"}, [100], id="the first of auto"),
-        pytest.param({"steps": [20, 90_000], "stored": stops(0), "step_s": 2.0}, [], id="the server was down"),
+        pytest.param({"stored": stuck_at(100), "steps": [*range(100, 221, 20), *range(160, 400, 20)]}, [320], id="a restart hides nothing"),
+        pytest.param({"stored": stuck_at(100), "step_s": 0.01}, [], id="only seconds are at risk"),
+        pytest.param({"stored": stuck_at(100), "written": int}, [], id="a slow write"),
+        pytest.param({"stored": stuck_at(100), "written": lambda step: step % 60}, [320], id="writes that fail halfway"),
+        pytest.param({"stored": stuck_at(100), "every_steps": None, "every_seconds": None}, [], id="no checkpoints wanted"),
+        pytest.param({"stored": stuck_at(100), "every_steps": None, "every_seconds": 300}, [720], id="an interval in seconds"),
+        pytest.param({"stored": stuck_at(0), "every_steps": "auto"}, [100], id="the first checkpoint of an automatic interval"),
+        pytest.param({"steps": [20, 90_000], "stored": stuck_at(0), "step_s": 2.0}, [], id="the server was down"),
         pytest.param({"steps": [20, *[40] * 30, 60]}, [], id="a long evaluation"),
-        pytest.param({"stored": stops(0), "level": ProtectionLevel.OWN_CHECKPOINTS}, [], id="a stage without snapshots"),
+        pytest.param({"stored": stuck_at(0), "level": ProtectionLevel.OWN_CHECKPOINTS}, [], id="a stage without snapshots"),
     ],
 )
-def test_episodes(facts: dict[str, Any], event_steps: list[int]) -> None:
+def test_overdue_saving_has_one_event_at_its_start_and_one_at_its_end(facts: dict[str, Any], event_steps: list[int]) -> None:
     found = [(each.job.step, each.events[0].reason) for each in train(**facts)]
     assert found == list(zip(event_steps, ["SavingOverdue", "Notice"] * 2, strict=False))
 
 
 def test_the_owner_learns_the_risk_and_the_end() -> None:
-    begun, ended = train(stored=stops(100, 700))
+    begun, ended = train(stored=stuck_at(100, 700))
     (notification,) = build_job_notifications(begun)
     assert "no checkpoint for 220 steps" in notification.text
     assert [select_job_warnings(each.job, begun.events)[0].message.startswith("This is over") for each in (begun, ended)] == [False, True]

@@ -13,7 +13,7 @@ from orchestrator.jobs.model.entities import Attempt, Job
 from orchestrator.jobs.model.states import AttemptState, JobState, Stop, StopCause
 from orchestrator.jobs.rules.lifecycle.group_spec import build_group_spec
 from orchestrator.jobs.rules.lifecycle.transitions import decide_job
-from tests.orchestrator.make import NOW, ROOTS, absent, attempt, job, seen, spec
+from tests.orchestrator.make import NOW, ROOTS, absent, attempt, group_view, job, spec
 from workers.contract.messages import (
     TERM_NUMBERS,
     CheckpointCheck,
@@ -36,7 +36,7 @@ class TrainingJob:
         self.attempt: Attempt = attempt(generation=2)
 
     def report(self, phase: GroupPhase = GroupPhase.RUNNING, **changes: Any) -> JobUpdate:
-        view = seen(phase, version=self.attempt.report_version + 1, **changes)
+        view = group_view(phase, version=self.attempt.report_version + 1, **changes)
         step = decide_job(self.job, self.attempt, view, False, NOW, ROOTS)
         assert step.attempt is not None
         self.job, self.attempt = step.job, step.attempt
@@ -156,7 +156,9 @@ def test_a_verdict_that_cannot_come_is_unverified() -> None:
         ("warn", Verification.DIFFERS, None, None),
     ],
 )
-def test_when_a_resume_pauses_the_job(mode: str, verdict: Verification, outcome: Outcome | None, stop: Stop | None) -> None:
+def test_only_a_differing_resume_in_pause_mode_stops_an_unfinished_job(
+    mode: str, verdict: Verification, outcome: Outcome | None, stop: Stop | None
+) -> None:
     training = TrainingJob()
     training.job = replace(training.job, spec=spec(restart={"verification": mode}))
     assert training.report(resumes=(ResumeResult(2, verdict),), outcome=outcome).job.stop == stop

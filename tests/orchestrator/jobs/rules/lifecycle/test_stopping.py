@@ -6,15 +6,15 @@ import pytest
 
 from orchestrator.jobs.model.entities import Job
 from orchestrator.jobs.model.states import JobState, Stop, StopCause
-from tests.orchestrator.decisions import ended, look, running
-from tests.orchestrator.make import ABSENT, attempt, job, seen, spec
+from tests.orchestrator.decisions import decide, ended_view, running
+from tests.orchestrator.make import ABSENT, attempt, group_view, job, spec
 from workers.contract.messages import Outcome
 
 
 def stop_running_job(stop: Stop) -> Job:
-    update = look(running(stop=stop, spec=spec(timeouts={"run_hours": 1}), best_step=7, checkpoint_step=7), attempt(), seen())
-    update = look(update.job, update.attempt, ended(Outcome.STOPPED, reason="Cancelled"))
-    return look(update.job, update.attempt, ABSENT, removed=True).job
+    update = decide(running(stop=stop, spec=spec(timeouts={"run_hours": 1}), best_step=7, checkpoint_step=7), attempt(), group_view())
+    update = decide(update.job, update.attempt, ended_view(Outcome.STOPPED, reason="Cancelled"))
+    return decide(update.job, update.attempt, ABSENT, removed=True).job
 
 
 @pytest.mark.parametrize(
