@@ -40,8 +40,8 @@ from workers.storage.confinement import acting_as_job_users
 from workers.system.clock import SteadyClock
 
 TOKEN = "test-token-of-enough-length"
-_USUAL_PAGES = pages.ROUTERS
-_FIRST: dict[str, Any] = {}
+_DEFAULT_ROUTERS = pages.ROUTERS
+_ROUTER_CACHE: dict[str, Any] = {}
 
 
 class NoCluster:
@@ -168,8 +168,8 @@ def _commands_built_once() -> Iterator[None]:
 
 
 @pytest.fixture
-def prompt_refusals(monkeypatch: pytest.MonkeyPatch) -> None:
-    """For tests that send many requests without the token."""
+def no_refusal_delay(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Skip the delay that slows down token guessing, for tests that send many requests without the token."""
     monkeypatch.setattr(credentials, "REFUSE_S", 0.0)
 
 
@@ -197,8 +197,8 @@ def serving(folder: Path, upgraded: Path, cluster: Any, provider: OidcProvider |
         closed=[str(folder), "/proc"],
     )
     app = create_app(control, TOKEN, provider=provider)
-    if pages.ROUTERS is _USUAL_PAGES:  # some tests add a page
-        app.router = _FIRST.setdefault("router", app.router)  # routes hold no state, and FastAPI would prepare them again for each test
+    if pages.ROUTERS is _DEFAULT_ROUTERS:  # some tests add a page
+        app.router = _ROUTER_CACHE.setdefault("router", app.router)  # routes hold no state, and FastAPI would rebuild them per test
     config = build_uvicorn_config(app, port=0, timeout_graceful_shutdown=1)
     running = _Thread(config)
     thread = threading.Thread(target=running.run_here)

@@ -14,7 +14,7 @@ from orchestrator.jobs.model.states import JobState
 from tests.api.conftest import TOKEN, Running
 from workers.logs.parts import RECORD
 
-ENDED = "[keepstep] CANCELLED: on request\n"  # the last line after ``Logs.end``
+CANCELLED_LINE = "[keepstep] CANCELLED: on request\n"  # the last line after ``Logs.end``
 
 
 class Logs:
@@ -49,7 +49,7 @@ class Logs:
         finally:
             client.close()
 
-    def tell(self, reason: str, message: str, at: float = 0, generation: int | None = None, rank: int | None = None) -> None:
+    def add_event(self, reason: str, message: str, at: float = 0, generation: int | None = None, rank: int | None = None) -> None:
         """Add an event to the job's history."""
         self._save(JobEvent(self.id, at, str(reason), message, generation=generation, rank=rank))
 

@@ -19,7 +19,7 @@ from workers.contract.messages import CheckpointRecord
 
 
 @pytest.fixture
-def job(server: Running) -> tuple[str, list[CheckpointRecord]]:
+def job_and_checkpoints(server: Running) -> tuple[str, list[CheckpointRecord]]:
     """A job with checkpoints of steps 10 and 20."""
     job_id = server.submit()["id"]
     return job_id, store_checkpoints(server, job_id, [10, 20], 70_000)

@@ -17,26 +17,26 @@ from orchestrator.jobs.rules.lifecycle.allowed_requests import REFUSALS
 from tests.api.conftest import Running
 
 ROOT = Path(__file__).parents[2]
-REFUSE = {"HttpError", "problem_response", "NotFoundError", "RefusedError"}  # each is called with a code
+ERROR_CONSTRUCTORS = {"HttpError", "problem_response", "NotFoundError", "RefusedError"}  # each is called with a code
 
 
-def section(guide: str, begin: str) -> str:
+def read_doc_table(guide: str, begin: str) -> str:
     """From ``begin`` to the end of the table that follows."""
     return re.split(r"(?<=\|)\n\n", (ROOT / "docs" / guide).read_text().split(begin, 1)[1], maxsplit=1)[0]
 
 
-def refusals(path: Path) -> Iterator[str]:
+def find_error_codes(path: Path) -> Iterator[str]:
     for node in ast.walk(ast.parse(path.read_text())):
-        if isinstance(node, ast.Call) and ast.unparse(node.func).removeprefix("errors.") in REFUSE:
+        if isinstance(node, ast.Call) and ast.unparse(node.func).removeprefix("errors.") in ERROR_CONSTRUCTORS:
             texts = [argument.value for argument in node.args[:2] if isinstance(argument, ast.Constant) and isinstance(argument.value, str)]
             yield from texts[:1]
 
 
 @pytest.mark.slow
-def test_codes() -> None:
+def test_the_reference_lists_exactly_the_error_codes_in_use() -> None:
     files = [path for folder in ("api", "orchestrator") for path in (ROOT / folder).rglob("*.py")]
-    known = {code for path in files for code in refusals(path)} | set(REFUSALS) | set(CODES.values())
-    assert known == set(re.findall(r"`([a-z]+(?:_[a-z]+)*)`", section("reference/rest-api.md", "| status | codes |")))
+    known = {code for path in files for code in find_error_codes(path)} | set(REFUSALS) | set(CODES.values())
+    assert known == set(re.findall(r"`([a-z]+(?:_[a-z]+)*)`", read_doc_table("reference/rest-api.md", "| status | codes |")))
 
 
 @pytest.mark.slow
@@ -73,11 +73,11 @@ def test_the_readme_stays_short() -> None:
     assert len((ROOT / "README.md").read_text().split()) <= 800
 
 
-def test_methods_of_the_client() -> None:
+def test_the_reference_lists_exactly_the_methods_of_the_client() -> None:
     known = {name for name in dir(keepstep.Client) if callable(getattr(keepstep.Client, name)) and not name.startswith("_")} - {"close"}
-    assert known == set(re.findall(r"`(\w+)`", section("reference/python-client.md", "| methods | |")))
+    assert known == set(re.findall(r"`(\w+)`", read_doc_table("reference/python-client.md", "| methods | |")))
 
 
-def test_metrics(server: Running) -> None:
+def test_the_guide_lists_exactly_the_prometheus_metrics(server: Running) -> None:
     known = set(re.findall(r"^# TYPE (keepstep_\w+)", server.http.get("/metrics").text, re.MULTILINE))
-    assert known == set(re.findall(r"`(keepstep_\w+)", section("how-to/monitor.md", "## Prometheus metrics")))
+    assert known == set(re.findall(r"`(keepstep_\w+)", read_doc_table("how-to/monitor.md", "## Prometheus metrics")))

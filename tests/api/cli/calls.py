@@ -71,15 +71,15 @@ def in_terminal(*arguments: str) -> str:
     return STYLE.sub("", b"".join(shown).decode()).replace("\r\n", "\n")
 
 
-def server_commands(folder: Path, runs: str, ended: str) -> dict[str, list[str]]:
+def server_commands(folder: Path, running_id: str, ended_id: str) -> dict[str, list[str]]:
     """A call of each command that asks a server."""
     file = str(job_file(folder))
     return {
-        "submit": ["-d", "-f", file], "job plan": ["-f", file], "ls": [], "get": [runs], "logs": [ended], "events": [runs],
-        "incidents": [runs, "--stacks"], "job checkpoints": [runs], "suspend": [runs], "resume": [runs],
-        "retry": [ended, "-d"], "wait": [ended], "drill": [runs, "kill"], "cancel": [runs], "job delete": [ended],
-        "status": [], "job metrics": [runs], "usage": [], "open": [runs, "--no-browser"],
-        "job stacks": [runs], "job exec": [runs, "true"], "run": ["-d", "--set", "working_dir=null", "true"],
-        "job files": [runs], "download": [runs, "work", "-o", str(folder)],
-        "job set": [runs, "--max-cost", "none"], "port-forward": [runs, "0:8888"],
+        "submit": ["-d", "-f", file], "job plan": ["-f", file], "ls": [], "get": [running_id], "logs": [ended_id], "events": [running_id],
+        "incidents": [running_id, "--stacks"], "job checkpoints": [running_id], "suspend": [running_id], "resume": [running_id],
+        "retry": [ended_id, "-d"], "wait": [ended_id], "drill": [running_id, "kill"], "cancel": [running_id], "job delete": [ended_id],
+        "status": [], "job metrics": [running_id], "usage": [], "open": [running_id, "--no-browser"],
+        "job stacks": [running_id], "job exec": [running_id, "true"], "run": ["-d", "--set", "working_dir=null", "true"],
+        "job files": [running_id], "download": [running_id, "work", "-o", str(folder)],
+        "job set": [running_id, "--max-cost", "none"], "port-forward": [running_id, "0:8888"],
     }  # fmt: skip

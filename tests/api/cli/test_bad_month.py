@@ -17,17 +17,19 @@ from tests.orchestrator.database.values import incident
 from workers.contract.messages import FollowUp
 from workers.contract.protection import Rollback
 
-RARE = {7: "Diverged", 49: "CheckpointFailed", 50: "SavingOverdue", 51: "Notice"} | dict.fromkeys(range(100, 130), "Slowdown")
+RARE_EVENT_BY_INCIDENT = {7: "Diverged", 49: "CheckpointFailed", 50: "SavingOverdue", 51: "Notice"} | dict.fromkeys(
+    range(100, 130), "Slowdown"
+)
 
 
 @pytest.mark.exhaustive
-def test_a_bad_month_reads_in_a_minute(server: Running) -> None:
+def test_get_and_incidents_summarize_400_faults_and_keep_rare_warnings_visible(server: Running) -> None:
     control, fence = server.control, server.control.lease.require()
     job = replace(control.store.job(server.submit()["id"]), state=JobState.RUNNING, reason="Training")
     events, incidents = [], []
     for n in range(400):
         at = control.clock.now() - (400 - n) * 6000
-        reasons = filter(None, ["Failure", "Recovered", RARE.get(n), *["Notice"] * 50])
+        reasons = filter(None, ["Failure", "Recovered", RARE_EVENT_BY_INCIDENT.get(n), *["Notice"] * 50])
         events += [JobEvent(job.id, at + later, reason, f"number {n}") for later, reason in enumerate(reasons)]
         figures = {"lost_steps": 1, "recovery_seconds": 3.0, "recovered_at": at + 3, "at_least": n == 4}
         incidents.append(incident(job, n, at=at, cause="signal" if n % 4 else "node_lost", action=FollowUp.RESTART, **figures))

@@ -17,7 +17,7 @@ from keepstep.client import Client
 from keepstep.client.transport import CERTIFICATE_VARIABLES, PROXY_VARIABLES
 from tests.api.cli.calls import job_file, keepstep
 from tests.api.conftest import TOKEN, Running
-from tests.api.job_logs import ENDED, Logs
+from tests.api.job_logs import CANCELLED_LINE, Logs
 
 
 @pytest.mark.slow
@@ -61,7 +61,7 @@ def test_a_command_in_one_piece_gets_a_hint(server: Running, tmp_path: Path) -> 
 
 
 @pytest.mark.parametrize(
-    ("name", "value", "says"),
+    ("name", "value", "message"),
     [
         ("HTTP_PROXY", "ftp://x", "error: HTTP_PROXY: Unknown scheme"),
         ("http_proxy", "http://x:port", "error: http_proxy: Invalid port"),
@@ -72,12 +72,12 @@ def test_a_command_in_one_piece_gets_a_hint(server: Running, tmp_path: Path) -> 
         ("KEEPSTEP_SERVER", "http://x:port", "error: KEEPSTEP_SERVER: 'http://x:port' must be a URL"),
     ],
 )
-def test_a_bad_setting_of_the_environment_is_one_line(name: str, value: str, says: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_bad_setting_of_the_environment_is_one_line(name: str, value: str, message: str, monkeypatch: pytest.MonkeyPatch) -> None:
     for known in (*PROXY_VARIABLES, *CERTIFICATE_VARIABLES):
         monkeypatch.delenv(known, raising=False)
         monkeypatch.delenv(known.lower(), raising=False)
     done = keepstep("ls", **{"KEEPSTEP_SERVER": "http://keepstep.invalid", "KEEPSTEP_TOKEN": "x", name: value})
-    assert (done.returncode, len(done.stderr.splitlines()), says in done.stderr) == (2, 1, True), done.stderr
+    assert (done.returncode, len(done.stderr.splitlines()), message in done.stderr) == (2, 1, True), done.stderr
 
 
 def test_suspend_and_resume_say_in_which_state_the_job_is(server: Running) -> None:
@@ -116,7 +116,7 @@ def test_logs_print_any_bytes_in_any_encoding(server: Running) -> None:
     logs.end()
     followed = keepstep("logs", "-f", logs.id)
     assert followed.returncode == 0
-    assert followed.stdout == f"🚀 \x1b[1mbold[/bold]\n\ufffd\ufffd\n{ENDED}"
+    assert followed.stdout == f"🚀 \x1b[1mbold[/bold]\n\ufffd\ufffd\n{CANCELLED_LINE}"
     assert followed.stderr == ""
 
 
@@ -130,7 +130,9 @@ def test_timestamps_are_local_for_people_and_utc_in_json(server: Running) -> Non
     text = "Jan 1, 1970 09:00:01.250 [rank 1] 1970-01-01T00:00:00.000Z is text\n"
     for follow in ([], ["-f"]):
         shown = keepstep("logs", "--timestamps", *follow, logs.id, TZ="JST-9", PYTHONUTF8="1").stdout
-        assert shown == f"- [rank 1] no time\n{text * 10_000}Jan 1, 1970 09:00:02.000 [rank 0] last\nJan 1, 1970 09:01:00.000 {ENDED}"
+        assert (
+            shown == f"- [rank 1] no time\n{text * 10_000}Jan 1, 1970 09:00:02.000 [rank 0] last\nJan 1, 1970 09:01:00.000 {CANCELLED_LINE}"
+        )
     assert json.loads(keepstep("logs", "-t", "--json", "--rank", "0", logs.id).stdout)["text"].startswith("1970-01-01T00:00:02.000Z last\n")
 
 

@@ -15,21 +15,21 @@ from keepstep.cli.layout import wrap_text
 from keepstep.cli.main import app
 from orchestrator.jobs.model.states import JobState
 from orchestrator.nodes.model.node import Node, NodeState
-from tests.api.awkward_texts import PROSE
+from tests.api.awkward_texts import LONG_MESSAGE
 from tests.api.cli.calls import in_terminal, keepstep, server_commands
 from tests.api.conftest import NoCluster, Running
 from tests.orchestrator.database.values import full_step, new_job, submitted
 
-WHOLE = re.compile(r"`[^`]+`|job-[a-z2-7]{12}|(?<!\S)/\S+|s3://\S+")  # commands to copy, ids, paths
+UNBREAKABLE = re.compile(r"`[^`]+`|job-[a-z2-7]{12}|(?<!\S)/\S+|s3://\S+")  # commands to copy, ids, paths
 
 
 class Nodes(NoCluster):
     def nodes(self) -> tuple[Node, ...]:
         name = "gpu-node-17.rack-3.example.org"
-        return (Node("ab" * 14, name, "10.0.0.1", NodeState.READY, 64, 8, 512, 60.5, 8, 500.25, conditions=(PROSE,)),)
+        return (Node("ab" * 14, name, "10.0.0.1", NodeState.READY, 64, 8, 512, 60.5, 8, 500.25, conditions=(LONG_MESSAGE,)),)
 
     def drill(self, job_id: str, attempt: int, fault: str, rank: int) -> str:
-        return PROSE
+        return LONG_MESSAGE
 
 
 @pytest.fixture
@@ -48,9 +48,9 @@ def jobs(server: Running) -> tuple[str, str]:
         step = full_step(job)
         said = replace(
             step,
-            job=replace(step.job, state=state, message=PROSE, suspended_at=None),
-            events=tuple(replace(event, message=PROSE) for event in step.events),
-            incidents=tuple(replace(incident, evidence=PROSE) for incident in step.incidents),
+            job=replace(step.job, state=state, message=LONG_MESSAGE, suspended_at=None),
+            events=tuple(replace(event, message=LONG_MESSAGE) for event in step.events),
+            incidents=tuple(replace(incident, evidence=LONG_MESSAGE) for incident in step.incidents),
         )
         server.control.store.save_update(said, server.control.lease.require())
         ids.append(job.id)
@@ -67,7 +67,7 @@ def test_every_command_fits_and_breaks_nothing_that_is_copied(server: Running, j
         plain = keepstep(*name.split(), *arguments)
         shown = in_terminal(*name.split(), *arguments)
         assert [line for line in shown.splitlines() if cell_len(line) > 80 and " " in line.strip()] == [], name  # a path stays whole
-        for text in WHOLE.findall(plain.stdout + plain.stderr):
+        for text in UNBREAKABLE.findall(plain.stdout + plain.stderr):
             assert text in shown, (name, text)
 
 
@@ -78,7 +78,7 @@ def test_output_without_a_terminal_is_not_cut_or_wrapped(server: Running, jobs: 
 
 
 @pytest.mark.parametrize("command", [[], *([name] for name in get_command(app).commands)])  # type: ignore[attr-defined]
-def test_help_fits(command: list[str]) -> None:
+def test_help_fits_in_80_columns(command: list[str]) -> None:
     shown = in_terminal(*command, "--help")
     assert [line for line in shown.splitlines() if len(line) > 80] == []
 

@@ -36,11 +36,11 @@ def complete(folder: Path, server: str, *words: str) -> list[str]:
         (["run", "python", "--gpus", "1", "-x", "y"], []),
     ],
 )
-def test_it_needs_no_server_and_prints_no_error(tmp_path: Path, words: list[str], offered: list[str]) -> None:
+def test_completion_needs_no_server_and_prints_no_error(tmp_path: Path, words: list[str], offered: list[str]) -> None:
     assert complete(tmp_path, "http://127.0.0.1:1", *words) == offered
 
 
-def test_it_offers_jobs_but_no_name_that_a_shell_would_run(server: Running, tmp_path: Path) -> None:
+def test_completion_offers_jobs_but_no_name_that_a_shell_would_run(server: Running, tmp_path: Path) -> None:
     server.submit(name="char-lm")
     hostile = server.submit(name="a$(reboot)")
     assert complete(tmp_path, f"http://127.0.0.1:{server.port}", "cancel", "") == ["char-lm", hostile["id"]]

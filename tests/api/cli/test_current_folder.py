@@ -19,8 +19,8 @@ SOURCES = Path(__file__).parents[3]
 
 
 @pytest.fixture
-def trapped(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """The current folder."""
+def hostile_cwd(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """The current folder, full of modules that must never be imported."""
     folder = lay_traps(tmp_path / "cloned")
     monkeypatch.chdir(folder)
     return folder
@@ -37,15 +37,15 @@ def trapped(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
         pytest.param(["down"], id="down"),
     ],
 )
-def test_a_command_imports_nothing_from_the_current_folder(server: Running, trapped: Path, command: list[str]) -> None:
-    (trapped / "code").mkdir()
-    (trapped / "job.yaml").write_text(json.dumps({"name": "a", "framework": "plain", "command": ["true"], "working_dir": "code"}))
+def test_a_command_imports_nothing_from_the_current_folder(server: Running, hostile_cwd: Path, command: list[str]) -> None:
+    (hostile_cwd / "code").mkdir()
+    (hostile_cwd / "job.yaml").write_text(json.dumps({"name": "a", "framework": "plain", "command": ["true"], "working_dir": "code"}))
     done = subprocess.run([KEEPSTEP, *command], capture_output=True, text=True, check=False, timeout=60)
     assert done.returncode in ((0, 1) if command == ["doctor"] else (0,)), done.stderr
 
 
 @pytest.mark.exhaustive
-def test_the_server_imports_nothing_from_there_and_writes_only_private_files(trapped: Path, tmp_path: Path) -> None:
+def test_the_server_imports_nothing_from_there_and_writes_only_private_files(hostile_cwd: Path, tmp_path: Path) -> None:
     """The server runs until it needs Ray, which is unavailable. Only its user can read the files that it wrote by then."""
     environment = os.environ | {"KEEPSTEP_RAY_ADDRESS": "127.0.0.1:1"}
     command = [KEEPSTEP, "up", "--port", "0", "--state-dir", str(tmp_path / "state")]

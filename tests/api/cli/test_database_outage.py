@@ -14,7 +14,7 @@ from tests.api.conftest import Running
 
 @pytest.mark.exhaustive
 @pytest.mark.parametrize(
-    ("command", "begun", "asked", "code", "end"),
+    ("command", "ready_text", "failed_requests", "code", "last_line"),
     [
         (["wait"], "is suspended; still waiting", 5, 3, "CANCELLED: "),  # the client tries a request four times before it gives up
         (["events", "-f"], "Stopping", 3, 0, "Cancelled: "),
@@ -22,7 +22,7 @@ from tests.api.conftest import Running
     ],
 )
 def test_waiting_and_following_survive_a_database_outage(
-    server: Running, caplog: pytest.LogCaptureFixture, command: list[str], begun: str, asked: int, code: int, end: str
+    server: Running, caplog: pytest.LogCaptureFixture, command: list[str], ready_text: str, failed_requests: int, code: int, last_line: str
 ) -> None:
     job = server.submit()["id"]
     server.http.post(f"/api/v1/jobs/{job}/suspend")
@@ -35,16 +35,16 @@ def test_waiting_and_following_survive_a_database_outage(
         env=os.environ,
     )
     assert process.stdout is not None
-    while begun not in (line := process.stdout.readline()):
+    while ready_text not in (line := process.stdout.readline()):
         assert line, "it ended too soon"
     before = server.control.services.health.database_failures()
     with server.without_database():
-        while server.control.services.health.database_failures() < before + asked:
+        while server.control.services.health.database_failures() < before + failed_requests:
             assert process.poll() is None, process.stdout.read()
             time.sleep(0.01)
     server.http.post(f"/api/v1/jobs/{job}/cancel")
     server.control.reconciler.once()
     said = process.communicate(timeout=60)[0]
     assert process.returncode == code, said
-    assert end in said.splitlines()[-1]
+    assert last_line in said.splitlines()[-1]
     assert [record for record in caplog.records if record.exc_info] == []

@@ -114,18 +114,18 @@ def test_a_storage_that_is_a_file_is_a_problem(settings: ServerSettings, tmp_pat
     assert set(problems(load_server_settings(settings.state_dir, port=settings.port, storage=str(tmp_path / "file")))) == {"storage"}
 
 
-def announce(folder: Path, address: str) -> None:
+def write_server_record(folder: Path, address: str) -> None:
     (folder / "server.json").write_text(json.dumps(asdict(ServerRecord(address, 1, 0.0))))
 
 
 def test_a_running_server_must_be_ready(server: Running) -> None:
     port = int(server.address.rsplit(":", 1)[1])
     settings = load_server_settings(server.state_dir, port=port)
-    announce(server.state_dir, server.address)
+    write_server_record(server.state_dir, server.address)
     assert problems(settings)["server"].endswith("the reconciler has not finished its first pass")
     server.control.reconciler.once()
     assert "server" not in problems(settings)
-    announce(server.state_dir, "http://127.0.0.1:1")
+    write_server_record(server.state_dir, "http://127.0.0.1:1")
     assert "does not answer" in problems(settings)["server"]
 
 
@@ -161,24 +161,24 @@ def test_unix_users_need_a_cluster_with_tls(settings: ServerSettings, taken_port
     )
 
 
-def listed(name: str, status: str, state: str = "READY", needs_action: bool = False) -> Any:
+def node_summary(name: str, status: str, state: str = "READY", needs_action: bool = False) -> Any:
     return {"name": name, "status": status, "state": state, "needs_action": needs_action, "why": None}
 
 
 def test_a_thousand_nodes_take_a_few_rows() -> None:
-    late = listed("late", "warning") | {"why": "The clock is off by 9 s."}
-    found = doctor.summarize_nodes([*(listed(f"n{n}", "healthy") for n in range(999)), late])
+    late = node_summary("late", "warning") | {"why": "The clock is off by 9 s."}
+    found = doctor.summarize_nodes([*(node_summary(f"n{n}", "healthy") for n in range(999)), late])
     assert [row.detail for row in found] == ["late: The clock is off by 9 s.", "n0, n1, n2 and 996 more"]
 
 
 @pytest.mark.parametrize(
     ("node", "is_ok"),
     [
-        (listed("has a warning", "warning"), False),
-        (listed("lost", "lost", "UNREACHABLE", needs_action=True), False),
-        (listed("sick", "drained", needs_action=True), False),
-        (listed("shut down", "drained", "UNREACHABLE", needs_action=True), True),
-        (listed("cordoned by a person", "cordoned"), True),
+        (node_summary("has a warning", "warning"), False),
+        (node_summary("lost", "lost", "UNREACHABLE", needs_action=True), False),
+        (node_summary("sick", "drained", needs_action=True), False),
+        (node_summary("shut down", "drained", "UNREACHABLE", needs_action=True), True),
+        (node_summary("cordoned by a person", "cordoned"), True),
     ],
 )
 def test_a_node_that_is_out_on_purpose_is_no_problem(node: Any, is_ok: bool) -> None:

@@ -32,7 +32,7 @@ from tests.users import AS_NOBODY, needs_root
 from workers.system.processes import CLUSTER_MARK
 
 
-def like_a_head(cluster_id: str, **options: Any) -> list[subprocess.Popen[bytes]]:
+def start_fake_head(cluster_id: str, **options: Any) -> list[subprocess.Popen[bytes]]:
     """Wait for their first output: Popen returns during the exec, when /proc shows neither arguments nor environment yet."""
     commands = (["/ray/gcs_server", "-c", "echo; read _"], ["/ray/raylet", "-c", "echo; read _", "--head"])
     options |= {"executable": "/bin/sh", "stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "env": {CLUSTER_MARK: cluster_id}}
@@ -47,7 +47,7 @@ def head(tmp_path: Path) -> Iterator[list[subprocess.Popen[bytes]]]:
     cluster_id = secrets.token_hex(8)  # tests that run at the same time must not find, and end, each other's processes
     record = {"id": cluster_id, "address": "127.0.0.1:1", "token": "t", "temp_dir": str(tmp_path / "ray"), "nodes": 1}
     (tmp_path / "cluster.json").write_text(json.dumps(record | {"version": cluster_record.own_version()}))
-    living = like_a_head(cluster_id)
+    living = start_fake_head(cluster_id)
     yield living
     for process in living:
         process.kill()
@@ -68,7 +68,7 @@ def test_a_cluster_that_takes_no_connection_is_not_lost_as_long_as_its_head_runs
 def test_processes_of_another_user_are_not_mistaken_for_the_head(tmp_path: Path) -> None:
     """The id of a cluster is in the names of its folders."""
     cluster = cluster_record.ClusterRecord(secrets.token_hex(8), "127.0.0.1:1", "t", str(tmp_path), 1)
-    theirs = like_a_head(cluster.id, cwd="/", **AS_NOBODY)
+    theirs = start_fake_head(cluster.id, cwd="/", **AS_NOBODY)
     try:
         assert len(cluster_record.list_cluster_processes(cluster.id)) == 2
         assert cluster_record.find_head(cluster) == {}
@@ -78,7 +78,7 @@ def test_processes_of_another_user_are_not_mistaken_for_the_head(tmp_path: Path)
             process.communicate()
 
 
-def left_running(settings: ServerSettings, cluster: str) -> SqlStore:
+def store_with_running_job(settings: ServerSettings, cluster: str) -> SqlStore:
     """A database with one job, which runs in that cluster since the server was stopped."""
     maintenance.upgrade_database(settings)
     engine = open_engine(settings.database_url)
@@ -93,7 +93,7 @@ def left_running(settings: ServerSettings, cluster: str) -> SqlStore:
 @pytest.mark.exhaustive
 def test_down_marks_jobs_as_taken_down_and_allows_a_new_cluster(head: list[subprocess.Popen[bytes]], tmp_path: Path) -> None:
     settings, elsewhere = load_server_settings(tmp_path), load_server_settings(tmp_path, ray_address="127.0.0.1:1")
-    store = left_running(settings, embedded_name(settings))
+    store = store_with_running_job(settings, embedded_name(settings))
     with (
         pytest.raises(SettingsError, match=r"run in the cluster embedded in .*`keepstep down`.*`keepstep db release`"),
         run_control_plane(elsewhere),
@@ -137,7 +137,7 @@ def test_a_forced_down_ends_a_cluster_of_another_version(old_head: list[subproce
 
 def test_down_says_nothing_of_jobs_that_run_in_another_cluster(head: list[subprocess.Popen[bytes]], tmp_path: Path) -> None:
     settings = load_server_settings(tmp_path, ray_address="10.0.0.1:6379")
-    store = left_running(settings, "10.0.0.1:6379")
+    store = store_with_running_job(settings, "10.0.0.1:6379")
     assert maintenance.end_cluster(settings) == (True, [])
     assert all(process.poll() is not None for process in head)
     (job,), attempts = store.open_jobs()
@@ -157,7 +157,7 @@ def test_the_address_stays_until_down_has_outwaited_other_machines(
     monkeypatch.setattr(maintenance, "RANKS_END_S", 0.01)
     saved_options.save_network(tmp_path, saved_options.ClusterNetwork("t", 6379, "10.0.0.1"))
     settings = load_server_settings(tmp_path)
-    left_running(settings, embedded_name(settings)).close()
+    store_with_running_job(settings, embedded_name(settings)).close()
     head[0].kill()
     head[0].wait()
     assert settings.cluster_host == "10.0.0.1"

@@ -21,7 +21,7 @@ from keepstep.cli.main import app
 from keepstep.client.errors import ApiError, BadInput, ServerDown
 from keepstep.snapshot.checkpoints.checkpoint import make_scratch_folder
 from tests.api.conftest import Running
-from tests.api.server_state import job, store_checkpoints  # noqa: F401, a fixture for here too
+from tests.api.server_state import job_and_checkpoints, store_checkpoints  # noqa: F401, a fixture for here too
 from tests.keepstep.restored import read_staged
 from tests.keepstep.snapshot.object_store import s3_url  # noqa: F401
 from workers.checkpoint import catalog
@@ -39,8 +39,8 @@ WITHOUT_TORCH = (
 
 
 @pytest.fixture
-def stored(job: Stored) -> Stored:  # noqa: F811
-    return job
+def stored(job_and_checkpoints: Stored) -> Stored:  # noqa: F811
+    return job_and_checkpoints
 
 
 def test_export_takes_the_newest_intact_checkpoint(stored: Stored, tmp_path: Path) -> None:
@@ -82,7 +82,7 @@ def assert_nodes_restore(server: Running, submitted: Any, tmp_path: Path) -> Non
 
 
 @pytest.fixture
-def code(stored: Stored, tmp_path: Path) -> Path:
+def working_dir(stored: Stored, tmp_path: Path) -> Path:
     """A working directory with step 20 as the folder ``from/step`` and as ``from/step.tar``."""
     shutil.copytree(stored[1][1].url, tmp_path / "code/from/step")
     Client().download_checkpoint(stored[0], 20, tmp_path / "code/from/step.tar")
@@ -90,28 +90,28 @@ def code(stored: Stored, tmp_path: Path) -> Path:
 
 
 @pytest.mark.exhaustive
-def test_a_job_starts_from_a_path(server: Running, code: Path, tmp_path: Path) -> None:
-    for path in ("./from/step/", "from/step.tar", f"{code}/from/step", f"file://{code}/from/step.tar"):
-        spec = server.spec(start_from={"path": path}, working_dir=str(code))
+def test_a_job_starts_from_a_path(server: Running, working_dir: Path, tmp_path: Path) -> None:
+    for path in ("./from/step/", "from/step.tar", f"{working_dir}/from/step", f"file://{working_dir}/from/step.tar"):
+        spec = server.spec(start_from={"path": path}, working_dir=str(working_dir))
         assert (Client().plan(spec)["origin"] is None) == (path == "./from/step/"), "only the first plan finds no stored code"
         submitted = Client().submit(spec)
         assert_nodes_restore(server, submitted, tmp_path)
     assert f"step 20 of {path}" in CliRunner().invoke(app, ["get", submitted["id"]]).stdout
     assert f"step 20 of {path}" in server.http.get(f"/jobs/{submitted['id']}/spec").text
-    tar = code / "from/step.tar"
+    tar = working_dir / "from/step.tar"
     tar.write_bytes(tar.read_bytes().replace(np.int64(5000).tobytes(), bytes(8)))
     assert "does not match its checksum" in str(catalog.stage_checkpoint(str(tar), tmp_path, "staged", [0], 1))
 
 
 @pytest.mark.exhaustive
-def test_a_bad_path_is_refused_at_submit(server: Running, code: Path) -> None:
-    (code / "text.tar").write_text("no tar")
-    shutil.copytree(code / "from/step", code / "cut")
-    (code / "cut/shared-0.safetensors").write_text("cut")
+def test_a_bad_path_is_refused_at_submit(server: Running, working_dir: Path) -> None:
+    (working_dir / "text.tar").write_text("no tar")
+    shutil.copytree(working_dir / "from/step", working_dir / "cut")
+    (working_dir / "cut/shared-0.safetensors").write_text("cut")
     for fields, words in (
         ({"path": "from"}, "path: no checkpoint found at from. .* no ignore rule"),
         ({"path": "/nowhere.tar"}, "path: no checkpoint found at /nowhere.tar. .* all nodes"),
-        ({"path": f"{code}/cut/manifest.json"}, "path: no checkpoint found"),
+        ({"path": f"{working_dir}/cut/manifest.json"}, "path: no checkpoint found"),
         ({"path": "text.tar"}, "path: .* not a complete tar file"),
         ({"path": "cut"}, "path: .* has 3 bytes instead of"),
         ({"path": "../step"}, "path: must be a path inside working_dir"),
@@ -121,11 +121,11 @@ def test_a_bad_path_is_refused_at_submit(server: Running, code: Path) -> None:
         ({"path": "from/step", "step": 20}, "step: cannot be combined with `path`"),
     ):
         with pytest.raises(ApiError, match=f"start_from.{words}"):
-            Client().submit(server.spec(start_from=fields, working_dir=str(code)))
+            Client().submit(server.spec(start_from=fields, working_dir=str(working_dir)))
     with pytest.raises(ApiError, match="from/step is relative, but the job has no working_dir"):
         Client().submit(server.spec(start_from={"path": "from/step"}))
     with pytest.raises(ApiError, match="it was written by 1 ranks, but this job has 2"):
-        Client().submit(server.spec(start_from={"path": f"{code}/from/step"}, resources={"nodes": 2}))
+        Client().submit(server.spec(start_from={"path": f"{working_dir}/from/step"}, resources={"nodes": 2}))
 
 
 def test_a_tar_is_not_written_through_planted_links(stored: Stored, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -24,7 +24,7 @@ from tests.api.job_files import job_with_outputs
 FILES = {"config.json": b"{}", "deep/a b?#%é\n.bin": b"0123456789", "empty": b""}
 
 
-def tree(folder: Path) -> dict[str, bytes]:
+def read_tree(folder: Path) -> dict[str, bytes]:
     return {str(path.relative_to(folder)): path.read_bytes() for path in folder.rglob("*") if path.is_file()}
 
 
@@ -34,7 +34,7 @@ def test_an_output_a_path_or_all_outputs_are_downloaded(server: Running, tmp_pat
     cases = {"model": FILES, "work/out/": FILES, "out/config.json": {"config.json": b"{}"}}
     for number, (what, expected) in enumerate([*cases.items(), ("--json", {f"model/{name}": data for name, data in FILES.items()})]):
         done = keepstep("download", job, what, "-o", str(tmp_path / str(number)))
-        assert (done.returncode, tree(tmp_path / str(number))) == (0, expected), done.stderr
+        assert (done.returncode, read_tree(tmp_path / str(number))) == (0, expected), done.stderr
     assert len(json.loads(done.stdout)["items"]) == 3
     assert "outputs/model/config.json" in keepstep("job", "files", job).stdout
     assert "has no output or path 'modle'" in keepstep("download", job, "modle").stderr
@@ -98,14 +98,14 @@ def test_a_download_continues_where_it_broke_off_with_little_memory(server: Runn
         peak = tracemalloc.get_traced_memory()[1]  # of the server too
         tracemalloc.stop()
     assert (min(seen) > len(data) // 4, max(seen), peak < len(data) // 3) == (True, len(data), True)
-    assert tree(target) == {"w": data}
+    assert read_tree(target) == {"w": data}
 
 
 def test_a_damaged_file_never_gets_its_name(server: Running, tmp_path: Path) -> None:
     home = job_with_outputs(server, {"w": b"right"})
     (home / "outputs/model/w").write_bytes(b"wrong")
     done = keepstep("download", home.name, "model", "-o", str(tmp_path / "model"))
-    assert (done.returncode, "does not match its checksum" in done.stderr, tree(tmp_path / "model")) == (2, True, {})
+    assert (done.returncode, "does not match its checksum" in done.stderr, read_tree(tmp_path / "model")) == (2, True, {})
     with pytest.raises(httpx.RemoteProtocolError):  # a browser sees that too
         server.http.get(f"/api/v1/jobs/{home.name}/files/download?path=outputs/model/w")
 
@@ -164,7 +164,7 @@ def test_a_download_follows_no_planted_link(server: Running, tmp_path: Path, nam
         assert not list(private.iterdir())
         link.parent.chmod(0o755)  # now only we can have made it
         client.download(job, None, folder)
-    assert list(tree(private).values()) == [b"x"]
+    assert list(read_tree(private).values()) == [b"x"]
 
 
 def test_a_download_stays_in_a_folder_that_is_swapped_for_a_link(server: Running, tmp_path: Path) -> None:
@@ -178,7 +178,7 @@ def test_a_download_stays_in_a_folder_that_is_swapped_for_a_link(server: Running
 
     with Client() as client:
         client.download(job, None, folder.parent, swap)
-    assert tree(tmp_path / "moved") == {"w": b"x"}
+    assert read_tree(tmp_path / "moved") == {"w": b"x"}
 
 
 @pytest.mark.parametrize(("checksums", "expected"), [(False, None), (True, xxhash.xxh3_64_hexdigest(b"{}"))])

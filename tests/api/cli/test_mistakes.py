@@ -35,24 +35,24 @@ def script(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 @pytest.fixture
-def failed(server: Running, script: Path) -> str:
+def failed_job(server: Running, script: Path) -> str:
     job_id: str = submit("run", "python", "train.py")["id"]
     change_job(server, job_id, state=JobState.FAILED, reason="UserError", message="NameError", ended_at=server.control.clock.now())
     return job_id
 
 
 @pytest.mark.parametrize(("command", "stream"), [("get", "stdout"), ("wait", "stderr"), ("logs -f", "stderr")])
-def test_a_failure_ends_with_the_command_to_run(failed: str, command: str, stream: str) -> None:
-    assert getattr(keepstep(*command.split(), failed), stream).endswith(f"`keepstep retry {failed} --working-dir .`\n")
+def test_a_failure_ends_with_the_command_to_run(failed_job: str, command: str, stream: str) -> None:
+    assert getattr(keepstep(*command.split(), failed_job), stream).endswith(f"`keepstep retry {failed_job} --working-dir .`\n")
 
 
-def test_a_retry_with_the_old_code_names_the_commands_that_send_new_code(failed: str, script: Path) -> None:
+def test_a_retry_with_the_old_code_names_the_commands_that_send_new_code(failed_job: str, script: Path) -> None:
     script.write_text("print(1)")
-    stale = keepstep("retry", failed, "-d")
+    stale = keepstep("retry", failed_job, "-d")
     cancel, retry = re.findall(r"`keepstep (.+?)`", stale.stderr)
     assert cancel == f"cancel {stale.stdout.strip()}"
     fixed = keepstep(*retry.replace("FOLDER", ".").split(), "-d")
-    assert Client().get(fixed.stdout.strip())["spec"]["bundle"] != Client().get(failed)["spec"]["bundle"]
+    assert Client().get(fixed.stdout.strip())["spec"]["bundle"] != Client().get(failed_job)["spec"]["bundle"]
 
 
 @pytest.mark.parametrize(

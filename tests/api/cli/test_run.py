@@ -19,7 +19,7 @@ from tests.api.cli.calls import job_file, keepstep
 from tests.api.conftest import Running
 
 
-def submitted(server: Running, *arguments: str) -> tuple[dict[str, Any], str]:
+def submit_and_read_spec(server: Running, *arguments: str) -> tuple[dict[str, Any], str]:
     done = keepstep(arguments[0], "-d", *arguments[1:])
     assert done.returncode == 0, done.stderr
     return server.http.get(f"/api/v1/jobs/{done.stdout.strip()}").json()["spec"], done.stderr
@@ -46,11 +46,11 @@ def test_the_shell_hides_no_failure(text: str) -> None:
 def test_numbers_stay_as_written(server: Running, tmp_path: Path) -> None:
     file = tmp_path / "job.yaml"
     file.write_text("{name: a, framework: plain, priority: 7, command: [a, 1e-3, 0.10, 007, 1:30, no], env: {A: 3.10, B: 1_000}}")
-    spec, _ = submitted(server, "submit", "-f", str(file))
+    spec, _ = submit_and_read_spec(server, "submit", "-f", str(file))
     assert (spec["command"], spec["env"]) == (["a", "1e-3", "0.10", "007", "1:30", "no"], {"A": "3.10", "B": "1_000"})
     file.write_text('{"name": "a", "framework": "plain", "priority": 7, "command": ["a", 1e-3, 5], "env": {"A": 3.10}}')
     for spec in (
-        submitted(server, "submit", "-f", str(file))[0],
+        submit_and_read_spec(server, "submit", "-f", str(file))[0],
         server.http.post("/api/v1/jobs", content=file.read_text()).json()["spec"],
     ):
         assert (spec["command"], spec["env"]) == (["a", "1e-3", "5"], {"A": "3.10"})
@@ -60,7 +60,7 @@ def test_set_changes_only_what_it_names(server: Running, tmp_path: Path) -> None
     file = str(job_file(tmp_path, env={"OLD": None, "KEPT": "1"}, resources={"nodes": 2}, inputs={"a": "/x"}, outputs={"b": "y"}))
     settings = ["env.LR=1e-4", "env.OLD=null", "resources={memory_gb: 3}", "checkpoint.every_steps=5", "command=echo 'a: #b' 0.10"]
     settings += ["inputs.a=null", "outputs.b=null"]
-    spec, _ = submitted(server, "submit", "-f", file, *(f"--set={setting}" for setting in settings))
+    spec, _ = submit_and_read_spec(server, "submit", "-f", file, *(f"--set={setting}" for setting in settings))
     assert (spec["env"], spec["command"]) == ({"KEPT": "1", "LR": "1e-4"}, ["echo", "a: #b", "0.10"])
     assert (spec["resources"]["nodes"], spec["resources"]["memory_gb"], spec["checkpoint"]["every_steps"]) == (2, 3, 5)
     assert spec["inputs"] == spec["outputs"] == {}
@@ -73,7 +73,7 @@ def test_run_uploads_the_folder_and_says_what_it_chose(server: Running, tmp_path
     (tmp_path / "code").mkdir()
     monkeypatch.chdir(tmp_path / "code")
     Path("train.py").write_text("import torch")
-    spec, said = submitted(
+    spec, said = submit_and_read_spec(
         server, "run", "--nodes", "2", "--gpus", "H100:8", "--with", "datasets", "--", "python", "train.py", "--lr", "0.10"
     )
     assert "chose name=train, framework=pytorch, strategy=auto, resources.processes_per_node=8" in said
@@ -88,7 +88,7 @@ def test_run_uploads_the_folder_and_says_what_it_chose(server: Running, tmp_path
         (["--", "torchrun", "--nproc-per-node=2"], "ddp", 2),
         (["--framework=plain", "--", "torchrun"], None, 1),
     ):
-        spec, _ = submitted(server, "run", "--gpus=4", *options, "train.py")
+        spec, _ = submit_and_read_spec(server, "run", "--gpus=4", *options, "train.py")
         assert (spec["strategy"], spec["resources"]["processes_per_node"]) == (strategy, ranks)
 
 

@@ -8,7 +8,7 @@ from keepstep import Client
 from orchestrator.jobs.model.states import JobState
 from tests.api.cli.calls import keepstep
 from tests.api.conftest import Running
-from tests.api.pages.histories import trained
+from tests.api.pages.histories import store_trained_job
 from tests.simulation.clock import Dice, SimClock
 from tests.simulation.cluster import SimCluster
 
@@ -19,7 +19,7 @@ def cluster() -> SimCluster:
 
 
 def test_cancel_goes_on_after_a_job_that_has_ended(server: Running) -> None:
-    ended = trained(server, state=JobState.SUCCEEDED, ended_at=server.control.clock.now())
+    ended = store_trained_job(server, state=JobState.SUCCEEDED, ended_at=server.control.clock.now())
     server.submit(name="a")
     keepstep("cancel", ended.id, "a")
     server.control.reconciler.once()

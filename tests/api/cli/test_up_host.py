@@ -41,7 +41,7 @@ def test_an_unreachable_host_is_refused(host: str, text: str) -> None:
         resolve_host(host)
 
 
-def test_the_token_and_the_port_stay(tmp_path: Path) -> None:
+def test_a_restart_keeps_the_saved_ray_token_and_port(tmp_path: Path) -> None:
     addresses = [host for host in list_local_hosts() if host.replace(".", "").isdigit() and not host.startswith("127.")]
     if not addresses:
         pytest.skip("needs a network address")

@@ -10,7 +10,7 @@ import keepstep
 from api import server_record
 from keepstep.client import ApiError, BadInput, ServerDown
 from tests.api.conftest import TOKEN, Running
-from tests.api.server_state import job as job  # a fixture
+from tests.api.server_state import job_and_checkpoints as job_and_checkpoints  # a fixture
 from tests.docstrings import check_example
 
 

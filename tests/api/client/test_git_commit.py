@@ -23,7 +23,7 @@ from tests.api.pages.conftest import Visitor
 from tests.users import needs_root
 from workers.preparation.working_dir import prepare_working_dir, trust_repository
 
-QUESTIONS = ["rev-parse HEAD", "rev-parse --abbrev-ref HEAD", "describe --tags", "describe --dirty", "tag --points-at HEAD", "log -1"]
+GIT_QUERIES = ["rev-parse HEAD", "rev-parse --abbrev-ref HEAD", "describe --tags", "describe --dirty", "tag --points-at HEAD", "log -1"]
 Unpack = Callable[[Path], Path]
 
 
@@ -43,7 +43,7 @@ def read_record(folder: Path) -> Any:
 
 @pytest.fixture
 def repository(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest) -> Path:
-    """Two commits with tags, a remote with a password, and a tracked file that is left out."""
+    """Two commits with tags, a remote with a password, and a tracked file that is left out. "hush" marks what must not be uploaded."""
     for name in [name for name in os.environ if name.startswith("GIT_")]:
         monkeypatch.delenv(name)
     monkeypatch.setenv("GIT_CONFIG_GLOBAL", os.devnull)
@@ -82,10 +82,10 @@ def unpack(tmp_path: Path) -> Unpack:
     ],
     indirect=["repository"],
 )
-def test_git_answers_as_it_does_at_home(repository: Path, unpack: Unpack, before: str, place: str) -> None:
+def test_git_gives_the_same_answers_in_the_job_as_in_the_repository(repository: Path, unpack: Unpack, before: str, place: str) -> None:
     git(repository, before)
     work = unpack(repository / place)
-    assert [git(work, line) for line in QUESTIONS] == [git(repository / place, line) for line in QUESTIONS]
+    assert [git(work, line) for line in GIT_QUERIES] == [git(repository / place, line) for line in GIT_QUERIES]
 
 
 @pytest.mark.parametrize(("edited", "changed"), [("new.txt", False), ("new.py", True), ("train.py", True)])
@@ -129,7 +129,7 @@ def test_a_filter_of_the_repository_does_not_run(repository: Path, name: str) ->
     assert not (repository / "ran").exists()
 
 
-def test_the_repository_is_no_result(repository: Path, unpack: Unpack) -> None:
+def test_the_git_folder_is_not_listed_among_a_jobs_files(repository: Path, unpack: Unpack) -> None:
     files = JobFileReader("job-x", str(unpack(repository / "sub").parent), ()).list_files_below()
     assert [file.path for file in files] == ["work/train.py"]
 
@@ -161,11 +161,11 @@ def test_a_job_and_its_retries_show_their_commit(server: Running, repository: Pa
     assert json.loads(run("retry", "-d", "--json", job["id"], "--working-dir", str(repository)))["git"] == first | {"changed": True}
 
 
-@pytest.mark.parametrize("lie", [{}, {"commit": "HEAD"}, {"branch": "\x1b[2J"}, {"branch": "a" * 10_000}, {"changed": []}])
-def test_the_server_keeps_only_a_valid_record(server: Running, lie: dict[str, Any]) -> None:
-    record = {"commit": "a" * 40, "branch": None, "changed": False} | lie
+@pytest.mark.parametrize("invalid_fields", [{}, {"commit": "HEAD"}, {"branch": "\x1b[2J"}, {"branch": "a" * 10_000}, {"changed": []}])
+def test_the_server_keeps_only_a_valid_record(server: Running, invalid_fields: dict[str, Any]) -> None:
+    record = {"commit": "a" * 40, "branch": None, "changed": False} | invalid_fields
     code = BytesIO()
     with zipfile.ZipFile(code, "w") as archive:
         archive.writestr(COMMIT_RECORD, json.dumps(record))
     job = server.http.post("/api/v1/jobs", files={"spec": json.dumps(server.spec()).encode(), "code": code.getvalue()}).json()
-    assert job["git"] == (None if lie else record)
+    assert job["git"] == (None if invalid_fields else record)

@@ -24,7 +24,7 @@ from tests.simulation.cluster import SimCluster
 from workers.metrics.history import SegmentStore
 from workers.metrics.segment import build_series
 
-TUNE = {"name": "tune", "command": ["train", "900"], "sweep": {"parameters": {"X": [5, 6, 7, 8]}, "max_parallel": 2}}
+SWEEP_SPEC = {"name": "tune", "command": ["train", "900"], "sweep": {"parameters": {"X": [5, 6, 7, 8]}, "max_parallel": 2}}
 LABEL = ("--label", "sweep=tune")
 
 
@@ -38,7 +38,7 @@ def list_field(name: str) -> list[Any]:
     return [job[name] for job in reversed(Client().list())]  # type: ignore[literal-required]
 
 
-def end(server: Running, name: str, state: JobState = JobState.SUCCEEDED, **metrics: float) -> None:
+def end_job(server: Running, name: str, state: JobState = JobState.SUCCEEDED, **metrics: float) -> None:
     control = server.control
     ended = replace(control.services.jobs.job(name), state=state, metrics=metrics, attempt=1, ended_at=control.clock.now())
     control.store.save_update(JobUpdate(ended, None), control.lease.require())
@@ -61,7 +61,7 @@ def submit_two_and_stop(spec: dict[str, Any]) -> None:
 def test_a_file_becomes_labeled_jobs_with_one_upload(server: Running, tmp_path: Path) -> None:
     (folder := tmp_path / "code").mkdir()
     (folder / "train.py").touch()
-    file = job_file(folder, **TUNE | {"command": "python train.py --x $X"})
+    file = job_file(folder, **SWEEP_SPEC | {"command": "python train.py --x $X"})
     assert keepstep("submit", "-d", str(file), "--set", "sweep.parameters.X=[0.10, 2]").stdout.splitlines()[-1] == "sweep=tune"
     assert list_field("name") == ["tune-0", "tune-1"]
     assert [spec["command"][-1] for spec in list_field("spec")] == ["0.10", "2"]
@@ -85,23 +85,23 @@ def test_one_invalid_job_keeps_all_from_being_submitted(server: Running, command
 
 
 def test_a_second_call_completes_an_interrupted_submit(server: Running) -> None:
-    submit_two_and_stop(TUNE)
-    assert [job["id"] for job in Client().submit_sweep(TUNE)] == list_field("id")
+    submit_two_and_stop(SWEEP_SPEC)
+    assert [job["id"] for job in Client().submit_sweep(SWEEP_SPEC)] == list_field("id")
     assert list_field("name") == ["tune-0", "tune-1", "tune-2", "tune-3"]
 
 
 def test_a_changed_sweep_does_not_continue_an_interrupted_one(server: Running) -> None:
-    submit_two_and_stop(TUNE)
-    assert Client().submit_sweep(TUNE | {"env": {"A": "1"}})[0]["labels"]["sweep"] == "tune.2"
+    submit_two_and_stop(SWEEP_SPEC)
+    assert Client().submit_sweep(SWEEP_SPEC | {"env": {"A": "1"}})[0]["labels"]["sweep"] == "tune.2"
 
 
 def test_a_plan_of_a_sweep_submits_nothing(server: Running) -> None:
-    assert Client().plan(TUNE)["fits"]
+    assert Client().plan(SWEEP_SPEC)["fits"]
     assert Client().list() == []
 
 
 def test_only_max_parallel_jobs_start(server: Running) -> None:
-    Client().submit_sweep(TUNE)
+    Client().submit_sweep(SWEEP_SPEC)
     for _ in range(3):
         server.control.reconciler.once()
     assert list_field("attempt") == [1, 1, 0, 0]
@@ -114,7 +114,7 @@ def test_the_limit_needs_its_label(server: Running) -> None:
 
 
 def test_a_cancel_by_label_starts_no_waiting_job_and_spares_others(server: Running) -> None:
-    Client().submit_sweep(TUNE)
+    Client().submit_sweep(SWEEP_SPEC)
     server.control.reconciler.once()
     server.submit(command=["train", "900"], labels={"sweep": "other"})
     assert keepstep("cancel", *LABEL).stdout == "cancel requested for 4 jobs\n"
@@ -126,23 +126,23 @@ def test_a_cancel_by_label_starts_no_waiting_job_and_spares_others(server: Runni
 
 @pytest.mark.parametrize(("last", "code"), [(JobState.SUCCEEDED, 0), (JobState.FAILED, 1), (JobState.CANCELLED, 3), (None, 4)])
 def test_the_worst_job_decides_the_exit_code_of_a_wait(server: Running, last: JobState | None, code: int) -> None:
-    Client().submit_sweep(TUNE)
+    Client().submit_sweep(SWEEP_SPEC)
     for number in (0, 1, 3):
-        end(server, f"tune-{number}")
+        end_job(server, f"tune-{number}")
     if last:
-        end(server, "tune-2", last)
+        end_job(server, "tune-2", last)
     assert keepstep("wait", *LABEL, "--timeout", "0").returncode == code
 
 
 def test_a_delete_by_label_needs_all_jobs_to_have_ended(server: Running) -> None:
-    Client().submit_sweep(TUNE)
+    Client().submit_sweep(SWEEP_SPEC)
     server.submit(name="other")
     for number in (1, 2, 3):
-        end(server, f"tune-{number}")
+        end_job(server, f"tune-{number}")
     with pytest.raises(ApiError) as refusal:
         Client().delete_all(["sweep=tune"])
     assert (refusal.value.code, len(list_field("id"))) == ("job_not_final", 5)
-    end(server, "tune-0")
+    end_job(server, "tune-0")
     assert keepstep("job", "delete", *LABEL).stdout == "deleted 4 jobs\n"
     assert list_field("name") == ["other"]
 
@@ -159,11 +159,11 @@ def test_a_command_needs_either_a_job_or_a_label_that_jobs_have(server: Running,
 
 @pytest.mark.parametrize(("option", "order"), [("--minimize", "1032"), ("--maximize", "0132")])
 def test_the_ranking_puts_failed_and_diverged_jobs_last(server: Running, option: str, order: str) -> None:
-    Client().submit_sweep(TUNE)
-    end(server, "tune-0", score=2.0)
-    end(server, "tune-1", score=1.0)
-    end(server, "tune-2", score=1.5, loss=float("nan"))
-    end(server, "tune-3", JobState.FAILED, score=0.0)
+    Client().submit_sweep(SWEEP_SPEC)
+    end_job(server, "tune-0", score=2.0)
+    end_job(server, "tune-1", score=1.0)
+    end_job(server, "tune-2", score=1.5, loss=float("nan"))
+    end_job(server, "tune-3", JobState.FAILED, score=0.0)
     header, *rows = keepstep("ls", *LABEL, option, "score").stdout.splitlines()
     assert header.split() == ["ID", "NAME", "X", "score", "STEP", "STATE"]
     assert "".join(row.split()[1][-1] for row in rows) == order
@@ -173,7 +173,7 @@ def test_the_ranking_finds_a_metric_that_the_last_step_lacks(server: Running) ->
     job = server.submit(name="a")
     steps = np.array([5.0, 10.0])
     SegmentStore(job["folder"]).write(1, 0, 1, {"val": build_series(steps, steps, 5 / steps)})
-    end(server, "a", loss=3.0)
+    end_job(server, "a", loss=3.0)
     assert Client().rank(Client().list(), "val")[0].score == 0.5
 
 
@@ -195,7 +195,7 @@ def test_the_example_with_optuna_cancels_jobs_that_fall_behind(
         """Give the newest job its curve. End it if the example has already seen that."""
         (job,) = Client().list(limit=1)
         if Client().metrics(job["id"]):
-            end(server, job["name"])
+            end_job(server, job["name"])
             return
         steps = np.arange(1.0, 11)
         SegmentStore(job["folder"]).write(1, 0, 1, {"loss": build_series(steps, steps, np.full(10, losses[job["name"][-1]]))})

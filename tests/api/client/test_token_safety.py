@@ -19,7 +19,7 @@ TOKEN = "the-token-of-the-local-server"
 
 
 @contextmanager
-def listening(status: int, location: str = "", body: bytes = b"<html>") -> Iterator[tuple[str, list[str | None]]]:
+def fake_server(status: int, location: str = "", body: bytes = b"<html>") -> Iterator[tuple[str, list[str | None]]]:
     """A server that answers every request in the same way: its address, and the credentials that it was sent."""
     seen: list[str | None] = []
 
@@ -46,7 +46,7 @@ def listening(status: int, location: str = "", body: bytes = b"<html>") -> Itera
 
 
 @pytest.fixture
-def state(tmp_path: Path) -> Iterator[Path]:
+def state_dir(tmp_path: Path) -> Iterator[Path]:
     """The state folder of a server at port 8765."""
     (tmp_path / "token").write_text(TOKEN)
     with server_record.publish_record(tmp_path, "http://127.0.0.1:8765", TOKEN):
@@ -54,10 +54,10 @@ def state(tmp_path: Path) -> Iterator[Path]:
 
 
 @pytest.mark.parametrize("name", ["127.0.0.1:8765", "localhost:8765/", "LOCALHOST:8765", "[::1]:8765//"])
-def test_another_name_of_the_local_server_means_that_server(state: Path, monkeypatch: pytest.MonkeyPatch, name: str) -> None:
+def test_another_name_of_the_local_server_means_that_server(state_dir: Path, monkeypatch: pytest.MonkeyPatch, name: str) -> None:
     """Use the address where the server listens. Another program may listen on the same port of ::1."""
     monkeypatch.setenv("KEEPSTEP_SERVER", f"http://{name}")
-    assert discovery.find_server(state) == discovery.ServerAddress("http://127.0.0.1:8765", TOKEN)
+    assert discovery.find_server(state_dir) == discovery.ServerAddress("http://127.0.0.1:8765", TOKEN)
 
 
 @pytest.mark.parametrize(
@@ -67,23 +67,23 @@ def test_another_name_of_the_local_server_means_that_server(state: Path, monkeyp
         "http://127.0.0.1:8765@example.org:8765", "http://127.0.0.1:8765\\@example.org:8765",
     ],
 )  # fmt: skip
-def test_another_server_needs_its_own_token(state: Path, monkeypatch: pytest.MonkeyPatch, address: str) -> None:
+def test_another_server_needs_its_own_token(state_dir: Path, monkeypatch: pytest.MonkeyPatch, address: str) -> None:
     monkeypatch.setenv("KEEPSTEP_SERVER", address)
     with pytest.raises(SettingsError, match=r"^KEEPSTEP_TOKEN: is not set; set it to the token of the server at"):
-        discovery.find_server(state)
+        discovery.find_server(state_dir)
     monkeypatch.setenv("KEEPSTEP_TOKEN", "another")
-    assert discovery.find_server(state) == discovery.ServerAddress(address, "another")
+    assert discovery.find_server(state_dir) == discovery.ServerAddress(address, "another")
 
 
-def test_the_command_sends_no_token_to_another_server(state: Path) -> None:
-    with listening(200) as (address, seen):
-        done = keepstep("ls", "--state-dir", str(state), KEEPSTEP_SERVER=address)
+def test_the_command_sends_no_token_to_another_server(state_dir: Path) -> None:
+    with fake_server(200) as (address, seen):
+        done = keepstep("ls", "--state-dir", str(state_dir), KEEPSTEP_SERVER=address)
     assert (done.returncode, seen) == (2, [])
     assert done.stderr.startswith("error: KEEPSTEP_TOKEN: is not set")
 
 
 def test_a_redirect_is_reported_and_not_followed() -> None:
-    with listening(200) as (other, seen), listening(302, f"{other}/x") as (address, asked):
+    with fake_server(200) as (other, seen), fake_server(302, f"{other}/x") as (address, asked):
         for command in (["ls"], ["logs", "a"], ["events", "-f", "a"]):
             done = keepstep(*command, KEEPSTEP_SERVER=address, KEEPSTEP_TOKEN=TOKEN)
             assert (done.returncode, seen) == (2, [])
@@ -94,7 +94,7 @@ def test_a_redirect_is_reported_and_not_followed() -> None:
 
 @pytest.mark.parametrize("body", [b"<html>", b"[" * 100_000, b"\xff", b"null", b"[]"])
 def test_a_foreign_server_is_reported(body: bytes) -> None:
-    with listening(200, body=body) as (address, _):
+    with fake_server(200, body=body) as (address, _):
         done = keepstep("get", "a", KEEPSTEP_SERVER=address, KEEPSTEP_TOKEN=TOKEN)
     assert (done.returncode, done.stderr.count("\n")) == (2, 1)
     assert "is not a KeepStep server" in done.stderr
@@ -103,7 +103,7 @@ def test_a_foreign_server_is_reported(body: bytes) -> None:
 @pytest.mark.parametrize("status", [502, 504])
 def test_a_proxy_without_its_server_counts_as_an_outage(status: int) -> None:
     """So downloads, uploads and `exec` wait for the server."""
-    with listening(status) as (address, _), pytest.raises(ServerDown):
+    with fake_server(status) as (address, _), pytest.raises(ServerDown):
         Client(address, TOKEN).get("a")
 
 

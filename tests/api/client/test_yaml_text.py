@@ -14,34 +14,34 @@ from orchestrator.settings import load_server_settings
 from tests.api.cli.calls import keepstep
 from tests.api.conftest import TOKEN, NoCluster, serving
 
-REST = "name: a\nframework: plain\ncommand: [a]\n"
-BOMB = "a0: &a0 [x]\n" + "".join(f"a{n}: &a{n} [{', '.join([f'*a{n - 1}'] * 10)}]\n" for n in range(1, 12))
-MERGED = "a0: &a0 {x: 1}\n" + "".join(f"a{n}: &a{n} {{<<: [{', '.join([f'*a{n - 1}'] * 10)}]}}\n" for n in range(1, 12))
-CHAIN = "a0: &a0 [x]\n" + "".join(f"a{n}: &a{n} [*a{n - 1}]\n" for n in range(1, 500))
-TEXTS = {  # file content -> expected error
+VALID_SPEC = "name: a\nframework: plain\ncommand: [a]\n"
+ALIAS_BOMB = "a0: &a0 [x]\n" + "".join(f"a{n}: &a{n} [{', '.join([f'*a{n - 1}'] * 10)}]\n" for n in range(1, 12))
+MERGE_BOMB = "a0: &a0 {x: 1}\n" + "".join(f"a{n}: &a{n} {{<<: [{', '.join([f'*a{n - 1}'] * 10)}]}}\n" for n in range(1, 12))
+ALIAS_CHAIN = "a0: &a0 [x]\n" + "".join(f"a{n}: &a{n} [*a{n - 1}]\n" for n in range(1, 500))
+ERROR_BY_TEXT = {  # file content -> expected error
     "- a": "must be a mapping",
     "a: [": "not valid YAML",
-    f"{REST}working_dir: 7": "working_dir: must be a path",
-    f"{REST}working_dir: nowhere": "is not a folder",
-    f"{REST}resources: {{nodes: 4, nodes: 4}}": "resources.nodes: is given twice",
+    f"{VALID_SPEC}working_dir: 7": "working_dir: must be a path",
+    f"{VALID_SPEC}working_dir: nowhere": "is not a folder",
+    f"{VALID_SPEC}resources: {{nodes: 4, nodes: 4}}": "resources.nodes: is given twice",
     "[" * 2000: "nested too deeply",
-    BOMB: "more than 100000 values, counting all that an alias (*) stands for",
-    MERGED: "counting all that an alias (*) stands for",
-    CHAIN: "counting all that an alias (*) stands for",
+    ALIAS_BOMB: "more than 100000 values, counting all that an alias (*) stands for",
+    MERGE_BOMB: "counting all that an alias (*) stands for",
+    ALIAS_CHAIN: "counting all that an alias (*) stands for",
     "a: &a [*a]": "line 1, column 8: more than 100000 values",
     "a: &a\n  b: {<<: *a}": "line 2, column 11: more than 100000 values",
-    f"{REST}priority: {'9' * 5000}": "a number, boolean or escape is invalid",
-    f"{REST}priority: 1{':59' * 90}": "priority: is out of range",
-    f"{REST}priority: !!int many": "a number, boolean or escape is invalid",
-    f"{REST}priority: !!bool many": "a number, boolean or escape is invalid",
-    f"{REST}priority: !!int ''": "a number, boolean or escape is invalid",
-    f"{REST}priority: 1e999999": "priority: must be a",
-    f"{REST}priority: 1\npriority: 2": "priority: is given twice",
-    f"{REST}env: !!python/object/apply:os.system [true]": "line 4, column 6: unknown alias (*) or tag (!)",
-    f"{REST}env: !!timestamp soon": "line 4, column 6: unknown alias (*) or tag (!)",
-    f"{REST}env: !sec!ret": "line 4, column 6: unknown alias (*) or tag (!)",
-    f"{REST}env: !!set {{a}}": "line 4, column 6: unknown alias (*) or tag (!)",
-    f"{REST}env: {{[a]: b}}": "line 4, column",
+    f"{VALID_SPEC}priority: {'9' * 5000}": "a number, boolean or escape is invalid",
+    f"{VALID_SPEC}priority: 1{':59' * 90}": "priority: is out of range",
+    f"{VALID_SPEC}priority: !!int many": "a number, boolean or escape is invalid",
+    f"{VALID_SPEC}priority: !!bool many": "a number, boolean or escape is invalid",
+    f"{VALID_SPEC}priority: !!int ''": "a number, boolean or escape is invalid",
+    f"{VALID_SPEC}priority: 1e999999": "priority: must be a",
+    f"{VALID_SPEC}priority: 1\npriority: 2": "priority: is given twice",
+    f"{VALID_SPEC}env: !!python/object/apply:os.system [true]": "line 4, column 6: unknown alias (*) or tag (!)",
+    f"{VALID_SPEC}env: !!timestamp soon": "line 4, column 6: unknown alias (*) or tag (!)",
+    f"{VALID_SPEC}env: !sec!ret": "line 4, column 6: unknown alias (*) or tag (!)",
+    f"{VALID_SPEC}env: !!set {{a}}": "line 4, column 6: unknown alias (*) or tag (!)",
+    f"{VALID_SPEC}env: {{[a]: b}}": "line 4, column",
     f'{{"name": {"[" * 100_000}{"]" * 100_000}}}': "nested too deeply",
     f'{{"name": {"9" * 5000}}}': "a number, boolean or escape is invalid",
     "#" * 1024 * 1024 + "\n": "has more than 1048576 characters",
@@ -51,20 +51,20 @@ TEXTS = {  # file content -> expected error
 
 @pytest.fixture(scope="module")
 def address(tmp_path_factory: pytest.TempPathFactory, upgraded: Path) -> Iterator[str]:
-    """Of a server, which knows the fields."""
+    """The address of a server, because only a server validates the fields of a job."""
     with serving(tmp_path_factory.mktemp("server"), upgraded, NoCluster()) as running:
         yield running.address
 
 
 @pytest.mark.timeout(60)
-@pytest.mark.parametrize("text", TEXTS, ids=lambda text: text[:30])
+@pytest.mark.parametrize("text", ERROR_BY_TEXT, ids=lambda text: text[:30])
 def test_a_hostile_job_file_gets_short_errors(address: str, tmp_path: Path, text: str) -> None:
     (tmp_path / "job.yaml").write_text(text)
     done = keepstep("job", "plan", "-f", str(tmp_path / "job.yaml"), KEEPSTEP_SERVER=address, KEEPSTEP_TOKEN=TOKEN)
     lines = done.stderr.splitlines()
     assert (done.returncode, done.stdout) == (2, "")
     assert all(line.startswith("error: ") and len(line) < 1000 for line in lines), lines
-    assert any(TEXTS[text] in line for line in lines), lines
+    assert any(ERROR_BY_TEXT[text] in line for line in lines), lines
 
 
 @pytest.mark.parametrize("value", ["[" * 5000, "&a [*a]", "9" * 5000, "!!python/object:x {}", "!!int x"])

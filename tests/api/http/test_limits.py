@@ -11,10 +11,10 @@ import pytest
 from orchestrator.database import rows
 from tests.api.conftest import NoCluster, Running, serving
 
-REST = '"framework": "plain", "command": ["true"]'
-LONG = "x" * 201
+REQUIRED_FIELDS = '"framework": "plain", "command": ["true"]'
+TOO_LONG_NAME = "x" * 201
 
-SPECS = {  # fields added to a valid spec -> (field, part of the message)
+BAD_SPECS = {  # fields added to a valid spec -> (field, part of the message)
     '"name": "a", "name": "b"': ("name", "is given twice"),
     '"name": "a", "env": {"A": "1", "A": "1"}': ("env.A", "is given twice"),
     '"name": "a", "resources": {"cpus_per_node": NaN}': ("resources.cpus_per_node", "must be a finite number"),
@@ -24,7 +24,7 @@ SPECS = {  # fields added to a valid spec -> (field, part of the message)
     '"name": "a", "success": {"steps": 9223372036854775808}': ("success.steps", "1 to 10^12"),
     f'"name": "a", "priority": {10**40}': ("priority", "0 to 100"),
     f'"name": "a", "priority": {"9" * 5000}': ("spec", "a number, boolean or escape is invalid"),
-    f'"name": "{LONG}"': ("name", "1 to 200 visible characters"),
+    f'"name": "{TOO_LONG_NAME}"': ("name", "1 to 200 visible characters"),
     '"name": "a\\u0000"': ("name", "contains the invisible character U+0000"),
     '"name": "a", "labels": {"team": "\\u0000"}': ("labels.team", "contains the invisible character U+0000"),
     '"name": "a", "checkpoint": {"storage": "/x\\u0000"}': ("checkpoint.storage", "contains the invisible character U+0000"),
@@ -45,11 +45,11 @@ def shared_server(tmp_path_factory: pytest.TempPathFactory, upgraded: Path) -> I
         yield running
 
 
-@pytest.mark.parametrize("beside", SPECS, ids=lambda text: text[:40])
-def test_a_bad_value_in_a_spec_names_its_field_and_limit(shared_server: Running, beside: str) -> None:
-    field, message = SPECS[beside]
+@pytest.mark.parametrize("bad_fields", BAD_SPECS, ids=lambda text: text[:40])
+def test_a_bad_value_in_a_spec_names_its_field_and_limit(shared_server: Running, bad_fields: str) -> None:
+    field, message = BAD_SPECS[bad_fields]
     for path in ("jobs", "jobs/plan"):
-        answer = shared_server.http.post(f"/api/v1/{path}", content=f"{{{beside}, {REST}}}")
+        answer = shared_server.http.post(f"/api/v1/{path}", content=f"{{{bad_fields}, {REQUIRED_FIELDS}}}")
         assert (answer.status_code, answer.json()["code"]) == (422, "invalid_input")
         (problem,) = answer.json()["errors"]
         assert problem["field"] == field
@@ -84,7 +84,7 @@ def test_other_bodies_have_limits_too(server: Running) -> None:
     assert server.http.get(f"/api/v1/jobs/{job}").json()["state"] == "PENDING"
 
 
-def test_bodies_are_counted_as_they_come(server: Running) -> None:
+def test_a_chunked_body_above_the_size_limit_is_refused(server: Running) -> None:
     def endless() -> Iterator[bytes]:
         for _ in range(40):
             yield b" " * 65536
@@ -102,7 +102,7 @@ def test_at_most_a_hundred_bad_fields_are_reported(shared_server: Running) -> No
         assert answer.json()["detail"].endswith(f" and {more}")
 
 
-def test_a_body_is_not_awaited_without_a_token(server: Running, prompt_refusals: None) -> None:
+def test_a_body_is_not_awaited_without_a_token(server: Running, no_refusal_delay: None) -> None:
     with server.connection() as connection:
         connection.sendall(b"POST /api/v1/jobs/a/drills HTTP/1.1\r\nHost: x\r\nContent-Length: 9\r\nExpect: 100-continue\r\n\r\n")
         assert connection.recv(12) == b"HTTP/1.1 401"
@@ -113,13 +113,13 @@ def test_json_needs_no_content_type(server: Running) -> None:
     assert server.http.post("/api/v1/users", content='{"name": "ann", "role": "admin"}', headers=headers).status_code == 201
 
 
-PARAMETERS = [
+BAD_PARAMETERS = [
     ("jobs?limit=9223372036854775808", "limit", "1 to 200"),
     ("jobs?limit=1e3", "limit", "must be a whole number"),
     ("jobs?state=%00", "state", "'PENDING', 'STARTING'"),
     ("jobs?label=%00=x", "label", "name=value"),
     ("jobs?label=a=%00", "label", "name=value"),
-    (f"jobs?label=a={LONG * 2}", "label", "264 characters"),
+    (f"jobs?label=a={TOO_LONG_NAME * 2}", "label", "264 characters"),
     ("jobs?label=a=1&label=a=2", "label", "only once"),
     ("jobs?" + "&".join(f"label=a{n}=1" for n in range(17)), "label", "Up to 16 labels"),
     ("jobs?cursor=%00", "cursor", "send next_cursor from the previous page"),
@@ -129,7 +129,7 @@ PARAMETERS = [
     (f"jobs?cursor={rows.encode_cursor('events', (1,))}", "cursor", "not valid for the list of jobs"),
     (f"jobs/a/events?cursor={rows.encode_cursor('events', (2**63,))}", "cursor", "leave it out"),
     ("jobs/a/attempts?cursor=9999999999", "cursor", "next_cursor"),
-    (f"jobs/{LONG}", "ref", "1 to 200 characters"),
+    (f"jobs/{TOO_LONG_NAME}", "ref", "1 to 200 characters"),
     ("jobs/a/logs?rank=8192", "rank", "0 to 8191"),
     ("jobs/a/logs?generation=9223372036854775808", "generation", "0 to 10^9"),
     ("jobs/a/logs?tail=-1", "tail", "0 to 10000"),
@@ -139,7 +139,7 @@ PARAMETERS = [
 ]  # fmt: skip
 
 
-@pytest.mark.parametrize(("path", "field", "message"), PARAMETERS, ids=lambda text: text[:40])
+@pytest.mark.parametrize(("path", "field", "message"), BAD_PARAMETERS, ids=lambda text: text[:40])
 def test_a_bad_parameter_names_its_limit(shared_server: Running, path: str, field: str, message: str) -> None:
     answer = shared_server.http.get(f"/api/v1/{path}")
     assert (answer.status_code, answer.json()["code"]) == (422, "invalid_input")
@@ -180,7 +180,7 @@ def test_a_bad_header_is_named(shared_server: Running, name: str, value: bytes, 
 
 
 @pytest.mark.timeout(60)
-def test_an_id_that_fits_in_many_ways_is_refused_at_once(shared_server: Running) -> None:
+def test_a_last_event_id_cannot_cause_regex_backtracking(shared_server: Running) -> None:
     headers = {"Last-Event-ID": "a1.g1:" + "1=a.1234567" * 100 + "!"}
     assert shared_server.http.get("/api/v1/jobs/a/logs", headers=headers).status_code == 422
 

@@ -34,7 +34,7 @@ from orchestrator.storage.checks import MARKERS_FOLDER
 from tests.api.cli.calls import keepstep
 from tests.api.conftest import TOKEN, NoCluster, Running, serving_at
 
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("prompt_refusals")]
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("no_refusal_delay")]
 HOST, RAY_TOKEN = "127.0.0.2", "5ec2e7" * 10
 
 
@@ -139,7 +139,7 @@ def test_the_token_goes_only_to_the_pinned_server(site: Site, server: Running) -
     assert "cannot connect to port 1 of" in site.refusal(token.text, url=f"https://{HOST}:1")
 
 
-def test_all_failed_checks_come_at_once(site: Site, tmp_path: Path) -> None:
+def test_a_refused_join_reports_all_failed_checks_together(site: Site, tmp_path: Path) -> None:
     site.head.close()
     (tmp_path / "storage" / MARKERS_FOLDER).rmdir()  # a bare mount point
     problem = json.loads(site.refusal(site.token, "--name", "taken", "--json"))

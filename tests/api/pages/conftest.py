@@ -31,13 +31,14 @@ class Visitor(httpx.Client):
 
 @pytest.fixture
 def stranger(server: Running) -> Iterator[Visitor]:
+    """A browser that has not signed in."""
     with Visitor(server.address) as client:
         yield client
 
 
 @pytest.fixture
 def visitor(server: Running) -> Iterator[Visitor]:
-    """Has signed in."""
+    """A browser that has signed in as the admin."""
     with Visitor(server.address) as client:
         assert client.sign_in().status_code == 303
         yield client

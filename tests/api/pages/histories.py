@@ -41,7 +41,7 @@ def incident(at: float = make.NOW, **changes: Any) -> Incident:
     return replace(hang, **changes)
 
 
-def trained(server: Running, attempts: int = 2, ranks: int = 32, text: str = "gpu", **changes: Any) -> Job:
+def store_trained_job(server: Running, attempts: int = 2, ranks: int = 32, text: str = "gpu", **changes: Any) -> Job:
     """Save a job that is half done, with an incident and a checkpoint in each attempt. ``text`` goes wherever a user can put text."""
     store, start, steps = server.control.store, server.control.clock.now() - attempts * LENGTH_S, attempts * STEPS
     spec = make.spec(name=text, command=[text], labels={"team": text}, success={"steps": 2 * steps}, resources={"nodes": 4})
@@ -77,7 +77,7 @@ def _attempt(job: Job, number: int, ranks: tuple[RankReport, ...], text: str) ->
     )
 
 
-def warn(server: Running, job: Job, *events: tuple[str, str, int]) -> Job:
+def store_events(server: Running, job: Job, *events: tuple[str, str, int]) -> Job:
     """Save events, given as (reason, message, generation)."""
     now = server.control.clock.now()
     saved = tuple(JobEvent(job.id, now, reason, text, attempt=job.attempt, generation=generation) for reason, text, generation in events)

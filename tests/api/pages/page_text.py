@@ -15,7 +15,7 @@ def page_text(server: Running, path: str) -> str:
     return " ".join(html.unescape(re.sub(r"<[^>]*>", "", markup)).split())
 
 
-def missing(text: str, *parts: str) -> list[str]:
+def missing_parts(text: str, *parts: str) -> list[str]:
     return [part for part in parts if part not in text]
 
 

@@ -13,7 +13,7 @@ from orchestrator.costs.rules.prices import Price
 from orchestrator.jobs.model.entities import Job
 from orchestrator.nodes.rules.plan import NodePlanInput, plan_nodes
 from tests.api.conftest import TOKEN, Running
-from tests.api.pages.histories import LENGTH_S, STEPS, trained
+from tests.api.pages.histories import LENGTH_S, STEPS, store_trained_job
 from tests.api.pages.page_text import page_text, read_figure, read_traces
 from tests.api.server_state import set_prices
 from tests.browser import browser
@@ -21,7 +21,7 @@ from tests.orchestrator import make
 from workers.contract.health import GpuUsage, Usage
 
 HOSTILE = "<a href='https:evil.example'>x"
-DRAWN = "document.querySelector('.js-plotly-plot')"
+PLOT_ELEMENT = "document.querySelector('.js-plotly-plot')"
 
 
 @pytest.fixture(autouse=True)
@@ -32,7 +32,7 @@ def _wait_for_slow_curves(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture
 def job(server: Running) -> Job:
     """Has two incidents, a metric with a hostile name, and two GPUs."""
-    job, nodes, now = trained(server, ranks=2, text=HOSTILE), server.control.store.nodes, server.control.clock.now()
+    job, nodes, now = store_trained_job(server, ranks=2, text=HOSTILE), server.control.store.nodes, server.control.clock.now()
     nodes.save(plan_nodes(NodePlanInput({}, [make.node("a", gpus=2)]), now), None)
     gpus = (GpuUsage(0, None, 90, 50, 61, job_id=job.id), GpuUsage(1, None, 30, 50, 82, job_id=job.id))
     nodes.save_usage({"a": Usage(gpus=gpus)}, server.control.lease.require(), now)
@@ -65,13 +65,13 @@ def test_a_short_range_has_every_step(server: Running, job: Job) -> None:
 
 
 def test_nan_leaves_a_gap_and_is_named(server: Running) -> None:
-    path = f"{trained(server).id}?metric=gpu"
+    path = f"{store_trained_job(server).id}?metric=gpu"
     assert read_traces(server, f"/jobs/{path}")["gpu"]["y"][-1] is None
     assert "first near step 1,808" in page_text(server, path)
 
 
 def test_curves_have_a_line_for_each_job(server: Running) -> None:
-    first, second = (trained(server, 1, 2, name).id for name in ("first", "second"))
+    first, second = (store_trained_job(server, 1, 2, name).id for name in ("first", "second"))
     traces = read_traces(server, f"/curves?job={first}&job={second}&x=time")
     assert {name: trace["x"][-1] for name, trace in traces.items()} == {"first": pytest.approx(1), "second": pytest.approx(1)}
 
@@ -90,7 +90,7 @@ def test_a_zoom_loads_the_range_under_the_pointer(tab: Page, job: Job) -> None:
     tab.mouse.down()
     plot.hover(position={"x": width * 0.6, "y": 90}, force=True)
     tab.mouse.up()
-    tab.wait_for_function(f"() => {DRAWN}.data[1].customdata[0] > 900")
+    tab.wait_for_function(f"() => {PLOT_ELEMENT}.data[1].customdata[0] > 900")
     assert float(re.findall(r"since=([\d.]+)", tab.url)[0]) == pytest.approx(job.created_at + LENGTH_S, abs=120)
     plot.dblclick()
     expect(tab).to_have_url(f"/jobs/{job.id}")

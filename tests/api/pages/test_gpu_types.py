@@ -27,13 +27,13 @@ def cluster() -> SimCluster:
     return cluster
 
 
-def see_nodes(server: Running, cluster: SimCluster) -> None:
+def store_nodes(server: Running, cluster: SimCluster) -> None:
     store = server.control.store.nodes
     store.save(plan_nodes(NodePlanInput(store.records(), cluster.nodes()), server.control.clock.now()), None)
 
 
 def test_nodes_show_their_type(server: Running, cluster: SimCluster, visitor: Visitor) -> None:
-    see_nodes(server, cluster)
+    store_nodes(server, cluster)
     assert [node["gpu_type"] for node in Client().nodes()] == ["NVIDIA H100 80GB HBM3", None]
     for text in (keepstep("node", "list").stdout, keepstep("node", "get", "node0").stdout, visitor.get("/nodes/node0").text):
         assert "NVIDIA H100 80GB HBM3" in text
@@ -42,7 +42,7 @@ def test_nodes_show_their_type(server: Running, cluster: SimCluster, visitor: Vi
 
 
 def test_a_job_that_no_node_can_run_says_so_and_starts_when_one_joins(server: Running, cluster: SimCluster, tmp_path: Path) -> None:
-    see_nodes(server, cluster)
+    store_nodes(server, cluster)
     resources = {"gpus_per_node": 1, "gpu_type": "b200"}
     path = str(job_file(tmp_path, command=["train", "1000"], resources=resources))
     planned, submitted = keepstep("job", "plan", "-f", path), keepstep("submit", "-d", "-f", path)
@@ -51,7 +51,7 @@ def test_a_job_that_no_node_can_run_says_so_and_starts_when_one_joins(server: Ru
         assert "no node matches; GPU types: NVIDIA H100 80GB HBM3 (1 node)" in " ".join(text.split())
     cluster.node_ids.append("node2")
     cluster.labels["node2"] = {"gpu_type": "B200"}
-    see_nodes(server, cluster)
+    store_nodes(server, cluster)
     server.control.reconciler.once()
     assert Client().get(submitted.stdout.strip())["message"] == "starting on node2"
     assert keepstep("node", "cordon", "node2", "-r", "new fan").returncode == 0
@@ -67,7 +67,7 @@ def test_new_nodes_do_not_change_a_repeated_request(server: Running, cluster: Si
     job_id = Client().get("a")["id"]
     change_job(server, job_id, state=JobState.FAILED)
     assert post(f"jobs/{job_id}/retry") == 201
-    see_nodes(server, cluster)
+    store_nodes(server, cluster)
     assert (post("jobs", **spec), post(f"jobs/{job_id}/retry")) == (200, 200)
     assert post("jobs", **spec | {"resources": {"gpus_per_node": 2, "processes_per_node": 1}}) == 409
 
@@ -76,10 +76,10 @@ def test_new_nodes_do_not_change_a_repeated_request(server: Running, cluster: Si
     ("given", "changes", "expected"),
     [({}, {}, (4, 57)), ({"processes_per_node": 1, "memory_gb": 2}, {}, (1, 2)), ({"memory_gb": 2}, {"memory_gb": None}, (4, 57))],
 )
-def test_a_retry_chooses_again(
+def test_a_retry_recomputes_the_resources_that_the_user_left_open(
     server: Running, cluster: SimCluster, given: dict[str, int], changes: dict[str, None], expected: tuple[int, int]
 ) -> None:
-    see_nodes(server, cluster)
+    store_nodes(server, cluster)
     job_id = server.submit(framework="pytorch", command="python /a.py", resources=given)["id"]
     change_job(server, job_id, state=JobState.FAILED)
     resources = Client().retry(job_id, changes={"resources": {"gpus_per_node": 4, **changes}})["spec"]["resources"]
@@ -87,7 +87,7 @@ def test_a_retry_chooses_again(
 
 
 def test_pages_and_prometheus_show_gpu_use(server: Running, cluster: SimCluster, visitor: Visitor) -> None:
-    see_nodes(server, cluster)
+    store_nodes(server, cluster)
     job_id = server.submit(command=["train", "1000"], resources={"gpus_per_node": 2})["id"]
     control = server.control
     control.reconciler.once()

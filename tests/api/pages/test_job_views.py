@@ -34,6 +34,7 @@ def test_everything_has_a_description() -> None:
     ],
 )
 def test_a_node_is_named_if_most_real_faults_blame_it(nodes: str, changes: dict[str, Any], found: object) -> None:
+    """Each letter of ``nodes`` is one incident that blames the node of that name."""
     answers = [serialize_incident(incident(blamed_node_name=name, **changes), [], None) for name in nodes]
     assert incidents.find_most_blamed_node(answers) == found
 

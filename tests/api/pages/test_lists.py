@@ -15,7 +15,7 @@ from orchestrator.jobs.model.states import JobState
 from orchestrator.nodes.rules.plan import NodePlan, NodePlanInput, plan_nodes
 from tests.api.conftest import Running
 from tests.api.pages.conftest import Visitor
-from tests.api.pages.histories import trained
+from tests.api.pages.histories import store_trained_job
 from tests.orchestrator import make
 from tests.orchestrator.nodes.fleet import fault
 from tests.simulation.clock import Dice, SimClock
@@ -30,23 +30,23 @@ def cluster() -> SimCluster:
     return SimCluster(SimClock(), Dice(1, faults=False), nodes=3)
 
 
-def text(answer: httpx.Response, status: int = 200) -> str:
+def visible_text(answer: httpx.Response, status: int = 200) -> str:
     assert answer.status_code == status, answer.text
     return Markup(answer.text.replace("<", " <")).striptags()
 
 
-def link(answer: httpx.Response, words: str) -> str:
+def find_link(answer: httpx.Response, words: str) -> str:
     return html.unescape(re.findall(rf'href="([^"]*)"[^>]*>{words}', answer.text)[0])
 
 
-def sicken(server: Running, listed: Any, name: str, **texts: str) -> None:
+def report_node_fault(server: Running, listed: Any, name: str, **texts: str) -> None:
     store, reports = server.control.store.nodes, {name: HealthReport((replace(fault(), **texts),), "", 0)}
     store.save(plan_nodes(NodePlanInput(store.records(), listed, reports=reports), server.control.clock.now()), None)
 
 
 def test_an_empty_cluster_says_so(visitor: Visitor) -> None:
-    assert "No jobs yet" in text(visitor.get("/jobs"))
-    assert "No node has joined" in text(visitor.get("/nodes"))
+    assert "No jobs yet" in visible_text(visitor.get("/jobs"))
+    assert "No node has joined" in visible_text(visitor.get("/nodes"))
     assert visitor.get("/nodes/nowhere").status_code == 404
 
 
@@ -57,32 +57,36 @@ def test_filters_hold_across_pages(server: Running, visitor: Visitor, monkeypatc
     server.control.services.jobs.cancel("r&d-0")
     server.control.reconciler.once()
     first = visitor.get("/jobs", params={"q": "R&D", "label": "team=a"})
-    pages = [first, visitor.get(link(first, "Next page")), visitor.get("/jobs?state=CANCELLED")]
-    assert [re.findall(r"(?:r&d|other)-(\d)", text(page).partition("Name or id")[2]) for page in pages] == [["1", "2"], ["5", "0"], ["0"]]
-    assert all(words in text(first) for words in ("2 of 4 jobs", "Needs 9 nodes", "position 2 in the queue"))
-    assert "hides 6 jobs" in text(visitor.get("/jobs?q=nothing"))
-    assert "must be name=value" in text(visitor.get("/jobs?label=team"))
+    pages = [first, visitor.get(find_link(first, "Next page")), visitor.get("/jobs?state=CANCELLED")]
+    assert [re.findall(r"(?:r&d|other)-(\d)", visible_text(page).partition("Name or id")[2]) for page in pages] == [
+        ["1", "2"],
+        ["5", "0"],
+        ["0"],
+    ]
+    assert all(words in visible_text(first) for words in ("2 of 4 jobs", "Needs 9 nodes", "position 2 in the queue"))
+    assert "hides 6 jobs" in visible_text(visitor.get("/jobs?q=nothing"))
+    assert "must be name=value" in visible_text(visitor.get("/jobs?label=team"))
     listed = server.http.get("/api/v1/jobs", params={"q": "R&D", "active_first": True}).json()["items"]
     assert [job["name"][-1] for job in listed] == [*"12350"]
 
 
 @pytest.mark.parametrize(("loss", "warns"), [("2.5", False), ("NaN", True), ("inf", True)])
 def test_a_diverged_loss_stands_out(server: Running, visitor: Visitor, loss: str, warns: bool) -> None:
-    job = trained(server, metrics={"loss": float(loss)})
+    job = store_trained_job(server, metrics={"loss": float(loss)})
     for path in ("/jobs", f"/jobs/{job.id}"):
-        assert (f"The loss is {loss}" in text(visitor.get(path))) == warns
+        assert (f"The loss is {loss}" in visible_text(visitor.get(path))) == warns
 
 
 def test_sick_nodes_come_first(server: Running, visitor: Visitor, cluster: SimCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("api.pages.routes.nodes.PAGE_SIZE", 2)
-    sicken(server, cluster.nodes(), "node2")
+    report_node_fault(server, cluster.nodes(), "node2")
     server.control.services.nodes.acting_for(make.ANN).cordon("node1", "new fan")
     first = visitor.get("/nodes")
-    assert re.search("1 of 3 nodes needs you.*node2.*fell off the bus.*by KeepStep.*Reboot.*node1.*new fan.*by ann", text(first))
-    assert "node0" not in text(first)
-    assert "node0" in text(visitor.get(link(first, "Next page")))
-    assert set(re.findall(r"node\d", text(visitor.get("/nodes?q=FAN")))) == {"node1"}
-    assert "Needs you" in text(visitor.get("/jobs"))
+    assert re.search("1 of 3 nodes needs you.*node2.*fell off the bus.*by KeepStep.*Reboot.*node1.*new fan.*by ann", visible_text(first))
+    assert "node0" not in visible_text(first)
+    assert "node0" in visible_text(visitor.get(find_link(first, "Next page")))
+    assert set(re.findall(r"node\d", visible_text(visitor.get("/nodes?q=FAN")))) == {"node1"}
+    assert "Needs you" in visible_text(visitor.get("/jobs"))
 
 
 @pytest.mark.slow
@@ -96,17 +100,17 @@ def test_each_action_needs_a_reason_and_is_recorded(server: Running, visitor: Vi
         "uncordon": "NodeUncordoned",
     }
     for action in events:
-        assert "1 to 500 characters" in text(visitor.submit(f"/nodes/node0/{action}", reason=" "), 422)
+        assert "1 to 500 characters" in visible_text(visitor.submit(f"/nodes/node0/{action}", reason=" "), 422)
         done = visitor.submit(f"/nodes/node0/{action}", reason=f"time to {action}")
-        assert f"time to {action}" in text(visitor.get(done.headers["location"]))
+        assert f"time to {action}" in visible_text(visitor.get(done.headers["location"]))
     history = server.control.services.nodes.history("node0", 99)
     assert [event.reason for event in history if event.actor == "127.0.0.1"] == [*events.values()]
 
 
 def test_the_breaker_is_reset_from_its_alarm(server: Running, visitor: Visitor) -> None:
     server.control.store.nodes.save(NodePlan(alarms={"breaker_since": 1.0}), None)
-    assert "it has stopped cordoning" in text(visitor.get("/nodes"))
-    form = link(visitor.get("/nodes"), "Reset the breaker")
+    assert "it has stopped cordoning" in visible_text(visitor.get("/nodes"))
+    form = find_link(visitor.get("/nodes"), "Reset the breaker")
     assert [visitor.submit(form, reason=reason).status_code for reason in ("", "rule fixed")] == [422, 303]
     assert server.control.services.nodes.alarms().breaker_since is None
 
@@ -115,12 +119,14 @@ def test_hostile_text_stays_text(server: Running, visitor: Visitor, cluster: Sim
     server.submit(name=HOSTILE, labels={"team": HOSTILE}, command=["train", "1000"])
     server.control.reconciler.once()
     evil = replace(make.node("evil"), name=f"/{HOSTILE}", labels={HOSTILE: HOSTILE})
-    sicken(server, [*cluster.nodes(), evil], evil.name, **dict.fromkeys(("type", "reason", "message", "remedy", "evidence"), HOSTILE))
+    report_node_fault(
+        server, [*cluster.nodes(), evil], evil.name, **dict.fromkeys(("type", "reason", "message", "remedy", "evidence"), HOSTILE)
+    )
     answers = [visitor.get(path, params={"q": q, "label": q}) for path in ("/jobs", "/nodes") for q in ("", HOSTILE)]
-    answers += [visitor.get(path) for path in ("/nodes/evil", "/nodes/evil/clear", link(answers[2], "Act"))]
+    answers += [visitor.get(path) for path in ("/nodes/evil", "/nodes/evil/clear", find_link(answers[2], "Act"))]
     answers.append(visitor.submit("/nodes/evil/uncordon", reason=HOSTILE))
     answers.append(visitor.get(visitor.submit("/nodes/node0/cordon", reason=HOSTILE).headers["location"]))
-    sicken(server, [*(replace(make.node(f"n{n}"), name=f"n{n}") for n in range(20)), evil], evil.name)
+    report_node_fault(server, [*(replace(make.node(f"n{n}"), name=f"n{n}") for n in range(20)), evil], evil.name)
     answers.append(visitor.get("/nodes"))  # with a map
     for answer in answers:
         assert ("<img" in answer.text, HOSTILE in html.unescape(answer.text)) == (False, True), answer.url
@@ -138,7 +144,7 @@ def test_hostile_text_stays_text(server: Running, visitor: Visitor, cluster: Sim
     ],
 )
 def test_a_row_shows_the_progress_or_the_reason(server: Running, state: str, reason: str, step: int | None, shown: str) -> None:
-    trained(server, attempts=1, ranks=1, state=JobState(state), reason=reason, message="one; two", step=step)
+    store_trained_job(server, attempts=1, ranks=1, state=JobState(state), reason=reason, message="one; two", step=step)
     (cell,) = re.findall(r'<td class="prog">(.*?)</td>', server.http.get("/jobs").text, re.DOTALL)
     assert Markup(cell.replace("<", " <")).striptags() == shown
 
@@ -146,7 +152,7 @@ def test_a_row_shows_the_progress_or_the_reason(server: Running, state: str, rea
 @pytest.mark.slow
 def test_a_large_cluster_has_a_map_of_all_nodes_and_rows_for_the_sick(server: Running, visitor: Visitor) -> None:
     names = [f"n{number}" for number in range(128)]
-    sicken(server, [replace(make.node(name, gpus=8), name=name) for name in names], "n77")
+    report_node_fault(server, [replace(make.node(name, gpus=8), name=name) for name in names], "n77")
     usage = {"n9": Usage(gpus=(GpuUsage(3, busy_percent=97, temperature_c=88),))}
     server.control.store.nodes.save_usage(usage, server.control.lease.require(), server.control.clock.now())
     page = visitor.get("/nodes").text

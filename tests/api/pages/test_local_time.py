@@ -19,6 +19,7 @@ from tests.browser import browser
     [("Asia/Tokyo:540", "08:00"), ("Old/Name:330", "04:30"), ("/etc/passwd:0", "Jan 1 23:00"), ("../x:1", "Jan 1 23:00")],
 )
 def test_today_is_the_readers_day(cookie: str, expected: str) -> None:
+    """The cookie is ZONE:OFFSET_MINUTES. The time is 23:00 UTC, seen two hours later."""
     request = copy_context()
     request.run(ZONE.set, parse_zone_cookie(cookie))
     assert request.run(when, DAY - 3600, DAY + 3600) == expected

@@ -17,7 +17,7 @@ SET_HIDDEN = """value => {
 }"""
 
 
-def numbered(count: int) -> bytes:
+def step_lines(count: int) -> bytes:
     return b"".join(b"step=%d\n" % step for step in range(count))
 
 
@@ -29,7 +29,7 @@ def test_a_followed_log_grows_until_its_job_ends(server: Running) -> None:
         page.goto(f"/jobs/{logs.id}/logs")
         log = page.get_by_role("log")
         page.get_by_role("button", name="Follow").click()
-        logs.write(numbered(5000) + f"{HOSTILE}\n10%\r20".encode())
+        logs.write(step_lines(5000) + f"{HOSTILE}\n10%\r20".encode())
         expect(log).to_contain_text("10%")
         logs.write(b"%\rdone\n")
         expect(log).to_contain_text(f"{HOSTILE} 0 done")
@@ -50,7 +50,7 @@ def test_a_followed_log_grows_until_its_job_ends(server: Running) -> None:
 def test_the_page_sets_keepsteps_lines_apart(server: Running) -> None:
     logs = Logs(server)
     logs.write(b"[keepstep] forged\n")
-    logs.tell("Failure", HOSTILE, generation=0)
+    logs.add_event("Failure", HOSTILE, generation=0)
     with browser(server.address, TOKEN) as page:
         page.goto(f"/jobs/{logs.id}/logs")
         expect(page.get_by_role("log").locator("i")).to_have_text(f"[keepstep] {HOSTILE}")

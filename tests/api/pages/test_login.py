@@ -19,7 +19,7 @@ from tests.api.conftest import TOKEN, NoCluster, Running, serving
 from tests.api.pages.conftest import Visitor
 from tests.orchestrator.make import ANN
 
-pytestmark = pytest.mark.usefixtures("prompt_refusals")
+pytestmark = pytest.mark.usefixtures("no_refusal_delay")
 API = "/api/v1/jobs"
 
 

@@ -27,27 +27,27 @@ def fields_of(page: httpx.Response) -> dict[str, str]:
     return {name: html.unescape(value) for name, value in found + re.findall(r'<textarea name="(\w+)"[^>]*>\n([^<]*)', page.text)}
 
 
-def send(visitor: Visitor, page: httpx.Response, code: bytes | None = None, **fields: str) -> httpx.Response:
+def post_form(visitor: Visitor, page: httpx.Response, code: bytes | None = None, **fields: str) -> httpx.Response:
     """Post the form of ``page``, with other values for ``fields``."""
     return visitor.post(page.url, data=fields_of(page) | fields, files={"code": ("" if code is None else "code.zip", code or b"")})
 
 
-def jobs(server: Running) -> list[Job]:
+def stored_jobs(server: Running) -> list[Job]:
     return server.control.store.jobs(None, {}, 10, None)[0]
 
 
 def test_the_plan_starts_nothing_and_a_double_click_starts_one_job(server: Running, visitor: Visitor) -> None:
     code = zipped("train.py")
-    wrong = send(visitor, visitor.get("/submit"), code, spec="name: a")
-    review = send(visitor, wrong, spec=SPEC + "working_dir: /etc")
-    assert (wrong.status_code, review.status_code, jobs(server)) == (422, 200, [])
+    wrong = post_form(visitor, visitor.get("/submit"), code, spec="name: a")
+    review = post_form(visitor, wrong, spec=SPEC + "working_dir: /etc")
+    assert (wrong.status_code, review.status_code, stored_jobs(server)) == (422, 200, [])
     with ThreadPoolExecutor() as pool:
-        places = set(pool.map(lambda _: send(visitor, review, stage="start").headers["location"], range(2)))
-    (job,) = jobs(server)
+        places = set(pool.map(lambda _: post_form(visitor, review, stage="start").headers["location"], range(2)))
+    (job,) = stored_jobs(server)
     assert places == {f"/jobs/{job.id}"}
     assert job.spec.bundle == hashlib.sha256(code).hexdigest(), "the upload survived the error"
-    send(visitor, send(visitor, visitor.get("/submit"), spec=SPEC, code_of="a"), stage="start")
-    assert [each.spec.bundle for each in jobs(server)] == [job.spec.bundle] * 2
+    post_form(visitor, post_form(visitor, visitor.get("/submit"), spec=SPEC, code_of="a"), stage="start")
+    assert [each.spec.bundle for each in stored_jobs(server)] == [job.spec.bundle] * 2
 
 
 def test_errors_name_their_field_and_keep_the_text(server: Running, visitor: Visitor) -> None:
@@ -64,21 +64,21 @@ def test_errors_name_their_field_and_keep_the_text(server: Running, visitor: Vis
         (f"x: [&a {'a' * 9000}{', *a' * 200}]", "more than 1048576 bytes"),
         (f"'</textarea>{HOSTILE}': 1", "unknown field"),
     ]:
-        answer = send(visitor, form, spec=SPEC + more, stage="start")
+        answer = post_form(visitor, form, spec=SPEC + more, stage="start")
         assert (answer.status_code, fields_of(answer)["spec"]) == (422, SPEC + more)
         assert words in re.sub("<[^>]*>", "", answer.text)
         assert "<img" not in answer.text
-    assert jobs(server) == []
+    assert stored_jobs(server) == []
 
 
 def test_uploads_are_checked(visitor: Visitor, monkeypatch: pytest.MonkeyPatch) -> None:
     form = visitor.get("/submit")
-    assert "not a path inside the folder" in send(visitor, form, zipped("../x")).text
-    assert "train.py is not in the job" in send(visitor, form, zipped("code/train.py")).text
-    assert "will not find train.py" in send(visitor, form, spec=SPEC).text
-    assert send(visitor, form, zipped("x"), csrf="other").status_code == 403
+    assert "not a path inside the folder" in post_form(visitor, form, zipped("../x")).text
+    assert "train.py is not in the job" in post_form(visitor, form, zipped("code/train.py")).text
+    assert "will not find train.py" in post_form(visitor, form, spec=SPEC).text
+    assert post_form(visitor, form, zipped("x"), csrf="other").status_code == 403
     monkeypatch.setattr("api.http.body.CODE_LIMIT", DEFAULT_LIMIT)
-    assert send(visitor, form, bytes(1024**2)).status_code == 413
+    assert post_form(visitor, form, bytes(1024**2)).status_code == 413
 
 
 def test_a_retry_keeps_secrets_without_showing_them(server: Running, visitor: Visitor) -> None:
@@ -87,16 +87,16 @@ def test_a_retry_keeps_secrets_without_showing_them(server: Running, visitor: Vi
     assert visitor.get(f"/jobs/{parent}/retry").status_code == 409
     change_job(server, parent, state=JobState.CANCELLED)
     form = visitor.get(f"/jobs/{parent}/retry")
-    assert "You changed nothing" in send(visitor, form).text
-    assert "no checkpoint of step 5" in send(visitor, form, step="5").text
-    assert "hidden-" not in send(visitor, form, spec=SPEC + "env: &same {HF_TOKEN: null}\nlabels: *same").text
+    assert "You changed nothing" in post_form(visitor, form).text
+    assert "no checkpoint of step 5" in post_form(visitor, form, step="5").text
+    assert "hidden-" not in post_form(visitor, form, spec=SPEC + "env: &same {HF_TOKEN: null}\nlabels: *same").text
     text = re.sub("GONE: null|priority: 7", "", fields_of(form)["spec"]).replace("NEW: null", "NEW: typed").replace("fast", "slow")
-    review = send(visitor, form, spec=text)
-    again = send(visitor, review, stage="edit")
+    review = post_form(visitor, form, spec=text)
+    again = post_form(visitor, review, stage="edit")
     assert fields_of(again)["spec"] == text
     assert not re.search("hidden-|<img", form.text + review.text + again.text)
-    send(visitor, review, stage="start")
-    job = jobs(server)[0]
+    post_form(visitor, review, stage="start")
+    job = stored_jobs(server)[0]
     assert (job.parent, job.spec.priority, job.spec.env) == (parent, 50, {"HF_TOKEN": "hidden-4", "LR": "slow"})
     assert server.control.services.jobs._secrets.decrypt_for_job(job.id, job.spec.secrets).values == {"KEPT": "hidden-1", "NEW": "typed"}
 

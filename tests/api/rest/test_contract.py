@@ -38,13 +38,13 @@ from tests.simulation.group import SimGroup
 from workers.contract.messages import NodePlace
 
 CHECKS = [content_type_conformance, response_headers_conformance, response_schema_conformance, status_code_conformance]
-FINAL = "ended"
-STATES = {
+ENDED_JOB = "ended"
+STATE_BY_JOB_NAME = {
     "waits": JobState.PENDING,
     "trains": JobState.RUNNING,
     "mends": JobState.RECOVERING,
     "rests": JobState.SUSPENDED,
-    FINAL: JobState.FAILED,
+    ENDED_JOB: JobState.FAILED,
 }
 STEP = 17
 
@@ -55,16 +55,16 @@ def cluster() -> SimCluster:
 
 
 @pytest.fixture
-def ready(server: Running, monkeypatch: pytest.MonkeyPatch) -> Running:
+def ready_server(server: Running, monkeypatch: pytest.MonkeyPatch) -> Running:
     """Its loop has made a pass, the only one: jobs stay as they are filled in."""
     monkeypatch.setattr(monitoring, "MAX_PASS_AGE_S", math.inf)
     server.control.reconciler.once()
     return server
 
 
-def fill(server: Running, cluster: SimCluster) -> list[str]:
+def store_jobs(server: Running, cluster: SimCluster) -> list[str]:
     """Jobs in several states with a history; their names."""
-    for name, state in STATES.items():
+    for name, state in STATE_BY_JOB_NAME.items():
         job_id = server.submit(name=name, command=["train", "1000"], resources={"processes_per_node": 2}, labels={"team": name})["id"]
         if state is JobState.PENDING:
             continue
@@ -90,7 +90,7 @@ def fill(server: Running, cluster: SimCluster) -> list[str]:
             while not group.ranks:
                 cluster.clock.at += 1
                 cluster.advance()
-    return list(STATES)
+    return list(STATE_BY_JOB_NAME)
 
 
 def operations(server: Running) -> Iterator[Any]:
@@ -103,7 +103,7 @@ def operations(server: Running) -> Iterator[Any]:
     yield from sorted(found, key=lambda operation: (operation.method == "delete", operation.path.endswith("/retry")))
 
 
-def broken(server: Running, refs: list[str], examples: int, token: str | None = TOKEN) -> dict[str, str]:
+def find_violations(server: Running, refs: list[str], examples: int, token: str | None = TOKEN) -> dict[str, str]:
     """Return the contract violations by operation."""
     found = {}
     for operation in operations(server):
@@ -129,7 +129,7 @@ def _caller(operation: Any, refs: list[str], token: str | None) -> Callable[[Any
             case.path_parameters["name"] = "node2"
         if "step" in case.path_parameters:
             case.path_parameters["step"] = data.draw(st.sampled_from([case.path_parameters["step"], STEP]))
-        if "follow" in (case.query or {}) and case.path_parameters["ref"] != FINAL:
+        if "follow" in (case.query or {}) and case.path_parameters["ref"] != ENDED_JOB:
             del case.query["follow"]  # such a stream ends with its job
         answer = case.call(headers={"Authorization": f"Bearer {token}"} if token else {}, timeout=20)
         details = f"{case.as_curl_command()}\n{answer.status_code} {answer.text[:500]}"
@@ -154,10 +154,10 @@ def test_no_field_has_a_default_that_a_generated_client_would_send(server: Runni
 
 
 @pytest.mark.slow
-def test_every_example_is_accepted(ready: Running, cluster: SimCluster) -> None:
-    fill(ready, cluster)
-    change_job(ready, ready.submit(name="over")["id"], state=JobState.CANCELLED)
-    document = ready.http.get("/openapi.json").json()
+def test_every_example_is_accepted(ready_server: Running, cluster: SimCluster) -> None:
+    store_jobs(ready_server, cluster)
+    change_job(ready_server, ready_server.submit(name="over")["id"], state=JobState.CANCELLED)
+    document = ready_server.http.get("/openapi.json").json()
     names = {"nodes": "node2", "projects": "vision", "targets": "on-call", "users": "ann"}
     refs = {"cancel": "waits", "retry": "over"}
     refused = []
@@ -174,25 +174,25 @@ def test_every_example_is_accepted(ready: Running, cluster: SimCluster) -> None:
         if model == "InvitationRequest":  # it needs a server with TLS: see tests/api/joining/
             continue
         if url == "/api/v1/jobs/cancel":
-            ready.submit(labels={"sweep": "tune"})
+            ready_server.submit(labels={"sweep": "tune"})
             url += "?label=sweep=tune"
-        answers = [ready.http.post(url, json=example)]
+        answers = [ready_server.http.post(url, json=example)]
         if "application/yaml" in content:
             answers.append(
-                ready.http.post(url, content=content["application/yaml"]["example"], headers={"Content-Type": "application/yaml"})
+                ready_server.http.post(url, content=content["application/yaml"]["example"], headers={"Content-Type": "application/yaml"})
             )
         refused += [(path, answer.text) for answer in answers if answer.is_error]
     assert refused == []
 
 
 @pytest.mark.slow
-def test_every_answer_is_in_the_document(ready: Running, cluster: SimCluster) -> None:
-    assert broken(ready, fill(ready, cluster), examples=1) == {}
+def test_every_answer_is_in_the_document(ready_server: Running, cluster: SimCluster) -> None:
+    assert find_violations(ready_server, store_jobs(ready_server, cluster), examples=1) == {}
 
 
 @pytest.mark.soak
 @pytest.mark.timeout(3600)
-@pytest.mark.usefixtures("prompt_refusals")  # some generated requests leave out the token
+@pytest.mark.usefixtures("no_refusal_delay")  # some generated requests leave out the token
 @pytest.mark.parametrize("filled", [True, False])
-def test_many_more_answers_are_in_the_document(ready: Running, cluster: SimCluster, filled: bool) -> None:
-    assert broken(ready, fill(ready, cluster) if filled else [], examples=300) == {}
+def test_many_more_answers_are_in_the_document(ready_server: Running, cluster: SimCluster, filled: bool) -> None:
+    assert find_violations(ready_server, store_jobs(ready_server, cluster) if filled else [], examples=300) == {}

@@ -26,7 +26,7 @@ from workers.preparation.working_dir import unpack_bundle
 JOBS = "/api/v1/jobs"
 SPEC = "name: a\nframework: plain\ncommand: [python, train.py, 0.10]\n"
 CODE = zipped("train.py")
-LAUGHS = "x0: &x0 [a, a]\n" + "".join(f"x{n + 1}: &x{n + 1} [*x{n}, *x{n}]\n" for n in range(40))
+ALIAS_BOMB = "x0: &x0 [a, a]\n" + "".join(f"x{n + 1}: &x{n + 1} [*x{n}, *x{n}]\n" for n in range(40))
 
 
 @pytest.fixture(autouse=True)
@@ -34,15 +34,15 @@ def _own_temporary_files(tmp_path_factory: pytest.TempPathFactory, monkeypatch: 
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path_factory.mktemp("uploads")))
 
 
-def left_over(server: Running) -> list[Path]:
+def files_on_disk(server: Running) -> list[Path]:
     return [*Path(tempfile.gettempdir()).iterdir(), *(server.state_dir / "storage").rglob("*")]
 
 
-def post(server: Running, spec: str | bytes = SPEC, code: bytes = CODE, path: str = JOBS, **options: Any) -> httpx.Response:
+def post_form(server: Running, spec: str | bytes = SPEC, code: bytes = CODE, path: str = JOBS, **options: Any) -> httpx.Response:
     return server.http.post(path, files={"spec": ("job.yaml", spec), "code": ("code", code)}, **options)
 
 
-def header(name: str = "train.py", **fields: Any) -> bytes:
+def tar_header(name: str = "train.py", **fields: Any) -> bytes:
     entry = tarfile.TarInfo(name)
     for field, value in fields.items():
         setattr(entry, field, value)
@@ -61,23 +61,23 @@ def test_a_tar_keeps_content_modes_and_folders_and_can_be_repeated(server: Runni
     (folder / ("é" * 100)).touch()
     code = subprocess.check_output(["tar", "czf", "-", "."], cwd=folder)
     key = {"Idempotency-Key": "k"}
-    first = post(server, SPEC + "working_dir: .", code, headers=key).raise_for_status().json()
+    first = post_form(server, SPEC + "working_dir: .", code, headers=key).raise_for_status().json()
     assert (first["spec"]["command"][-1], first["warnings"]) == ("0.10", [])
     stored = server.state_dir / "storage/bundles" / f"{first['spec']['bundle']}.zip"
     with zipfile.ZipFile(stored) as bundle:
         assert sorted(bundle.namelist()) == ["empty/", "train.py", "é" * 100]
         assert bundle.read("train.py") == (folder / "train.py").read_bytes()
         assert bundle.getinfo("train.py").external_attr >> 16 == 0o100755
-    again = post(server, SPEC, code, headers=key)
+    again = post_form(server, SPEC, code, headers=key)
     assert (again.status_code, again.json()["id"]) == (200, first["id"])
-    assert post(server, SPEC, CODE, headers=key).json()["code"] == "idempotency_key_reused"
+    assert post_form(server, SPEC, CODE, headers=key).json()["code"] == "idempotency_key_reused"
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "cp437"])
 def test_names_survive_a_zip_that_does_not_state_their_encoding(server: Running, tmp_path: Path, encoding: str) -> None:
     name = "übung.py".encode(encoding)
     code = zipped("#" * len(name)).replace(b"#" * len(name), name)
-    job = post(server, "framework: plain\ncommand: python übung.py", code).raise_for_status().json()
+    job = post_form(server, "framework: plain\ncommand: python übung.py", code).raise_for_status().json()
     unpack_bundle(str(server.state_dir / "storage/bundles" / f"{job['spec']['bundle']}.zip"), tmp_path / "work")
     assert [file.name for file in (tmp_path / "work").iterdir()] == ["übung.py"]
 
@@ -86,34 +86,34 @@ def test_names_survive_a_zip_that_does_not_state_their_encoding(server: Running,
 def test_hostile_archives_are_refused(server: Running, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(bundles, "MAX_ENTRIES", 3)
     for code, says in [
-        (tar_gz(header("../x")), "not a path inside"),
-        (tar_gz(header("/etc/x")), "not a path inside"),
-        (tar_gz(header("caf\udce9")), "not a valid tar.gz"),
-        (tar_gz(header(type=tarfile.SYMTYPE, linkname="/etc/passwd")), "is a link"),
-        (tar_gz(header(type=tarfile.LNKTYPE, linkname="/etc/passwd")), "is a link"),
-        (tar_gz(header(type=tarfile.FIFOTYPE)), "special file"),
-        (tar_gz(header("keepstep.py")), "hides the package"),
-        (tar_gz(header(size=2**40)), "unpacks to more than"),
-        (tar_gz(header(size=-512)), "not a valid tar.gz"),
-        (tar_gz(header(size=5000)), "not a valid tar.gz"),
-        (tar_gz(header(".", type=tarfile.DIRTYPE) * 4), "more than 3 entries"),
-        (tar_gz(header(), bytes(2 * 1024**2)), "data follows"),
-        (tar_gz(header(), b"damaged!" * 64, header("lost.py")), "data follows"),
-        (tar_gz(header())[:-8] + bytes(8), "CRC check failed"),
-        (header("weights.npz", size=len(CODE)) + CODE, "tar without compression"),
+        (tar_gz(tar_header("../x")), "not a path inside"),
+        (tar_gz(tar_header("/etc/x")), "not a path inside"),
+        (tar_gz(tar_header("caf\udce9")), "not a valid tar.gz"),
+        (tar_gz(tar_header(type=tarfile.SYMTYPE, linkname="/etc/passwd")), "is a link"),
+        (tar_gz(tar_header(type=tarfile.LNKTYPE, linkname="/etc/passwd")), "is a link"),
+        (tar_gz(tar_header(type=tarfile.FIFOTYPE)), "special file"),
+        (tar_gz(tar_header("keepstep.py")), "hides the package"),
+        (tar_gz(tar_header(size=2**40)), "unpacks to more than"),
+        (tar_gz(tar_header(size=-512)), "not a valid tar.gz"),
+        (tar_gz(tar_header(size=5000)), "not a valid tar.gz"),
+        (tar_gz(tar_header(".", type=tarfile.DIRTYPE) * 4), "more than 3 entries"),
+        (tar_gz(tar_header(), bytes(2 * 1024**2)), "data follows"),
+        (tar_gz(tar_header(), b"damaged!" * 64, tar_header("lost.py")), "data follows"),
+        (tar_gz(tar_header())[:-8] + bytes(8), "CRC check failed"),
+        (tar_header("weights.npz", size=len(CODE)) + CODE, "tar without compression"),
         (zipped("../x"), "not a path inside"),
         (b"", "not a valid zip"),
     ]:
-        answer = post(server, code=code)
+        answer = post_form(server, code=code)
         assert answer.status_code == 422, says
         assert says in answer.text
-    assert left_over(server) == []
+    assert files_on_disk(server) == []
 
 
 @pytest.mark.slow
 def test_a_bad_spec_stores_no_code(server: Running) -> None:
     for spec, says in [
-        (SPEC + LAUGHS, "counting all that an alias"),
+        (SPEC + ALIAS_BOMB, "counting all that an alias"),
         (SPEC + f"x: [&a {'a' * 9000}{', *a' * 200}]", "more than 1048576 bytes"),
         (SPEC + "#" * 1024**2, "body_too_large"),
         (SPEC + "---", "only one job"),
@@ -129,18 +129,18 @@ def test_a_bad_spec_stores_no_code(server: Running) -> None:
         (SPEC + "priority: !!int many", "is invalid"),
         (f"%YAML 1.{'1' * 5000}\n---\n{SPEC}", "is invalid"),
     ]:
-        assert says in post(server, spec).text
-    assert post(server, path=f"{JOBS}/plan").json()["warnings"] == []
-    assert left_over(server) == []
+        assert says in post_form(server, spec).text
+    assert post_form(server, path=f"{JOBS}/plan").json()["warnings"] == []
+    assert files_on_disk(server) == []
 
 
 @pytest.mark.parametrize("section", ["secrets", "env"])
 def test_code_must_not_contain_the_job_file_with_its_secrets(server: Running, section: str) -> None:
     spec = SPEC + f"{section}: {{HF_TOKEN: written}}"
-    refused = post(server, spec, zip_of(("train.py", b""), ("my job.yaml", spec.encode())))
+    refused = post_form(server, spec, zip_of(("train.py", b""), ("my job.yaml", spec.encode())))
     assert "zip -d code.zip 'my job.yaml'" in refused.text
-    assert left_over(server) == []
-    assert post(server, spec, zip_of(("train.py", b""), ("job.yaml", SPEC.encode()))).status_code == 201
+    assert files_on_disk(server) == []
+    assert post_form(server, spec, zip_of(("train.py", b""), ("job.yaml", SPEC.encode()))).status_code == 201
 
 
 def test_a_wrong_form_gets_the_right_command(server: Running) -> None:
@@ -171,7 +171,7 @@ def test_a_repeated_request_finds_its_job_although_it_would_be_refused_now(serve
     change_job(server, parent, state=JobState.CANCELLED)
     send = {
         "spec": partial(server.http.post, JOBS, json=server.spec(resources=resources)),
-        "form": partial(post, server, f"{SPEC}resources: {resources}"),
+        "form": partial(post_form, server, f"{SPEC}resources: {resources}"),
         "retry": partial(server.http.post, f"{JOBS}/{parent}/retry"),
     }[how]
     first = send(headers={"Idempotency-Key": "k"}).raise_for_status()
@@ -190,7 +190,7 @@ def test_curl_and_the_cli_get_the_same_defaults(server: Running, tmp_path: Path,
     if is_stored:
         keepstep("submit", "-d", "-f", str(tmp_path / "code/job.yaml"))
     by_cli = json.loads(keepstep("submit", "-d", "--json", "-f", str(tmp_path / "code/job.yaml")).stdout)
-    by_curl = post(server, text, zipped("train.py", "import torch")).json()
+    by_curl = post_form(server, text, zipped("train.py", "import torch")).json()
     assert by_curl["world_size"] == 2
     assert by_curl["chosen"]["framework"] == "pytorch"
     assert by_cli["chosen"] == by_curl["chosen"]
@@ -198,4 +198,4 @@ def test_curl_and_the_cli_get_the_same_defaults(server: Running, tmp_path: Path,
 
 def test_the_choice_of_a_framework_reads_no_file_of_the_server(server: Running, tmp_path: Path) -> None:
     (tmp_path / "private.py").write_text("import torch")
-    assert post(server, f"command: python {tmp_path}/private.py").json()["spec"]["framework"] == "plain"
+    assert post_form(server, f"command: python {tmp_path}/private.py").json()["spec"]["framework"] == "plain"

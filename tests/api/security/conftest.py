@@ -40,6 +40,6 @@ class Team:
 
 
 @pytest.fixture
-def team(server: Running, prompt_refusals: None) -> Iterator[Team]:
+def team(server: Running, no_refusal_delay: None) -> Iterator[Team]:
     with ExitStack() as stack:
         yield Team(server, stack)

@@ -15,7 +15,7 @@ from api.security import credentials
 from api.security.auth import OPEN_PATHS
 from tests.api.conftest import TOKEN, Running
 
-WRONG = [
+BAD_AUTHORIZATIONS = [
     None, "", "Bearer", "Bearer ", "Bearer wrong", f"Basic {TOKEN}", f"Bearer {TOKEN}x", f"Bearer {TOKEN[:-1]}", f"Bearer {TOKEN.upper()}",
     f"Bearer {TOKEN} {TOKEN}", f"Bearer,{TOKEN}", TOKEN, "Bearer \xe9", f"Bearer {TOKEN}\xe9", f"Bearer \xa0{TOKEN}",
 ]  # fmt: skip
@@ -44,14 +44,14 @@ def _answer_before_the_body(server: Running, method: str, path: str, authorizati
 
 
 @pytest.mark.slow
-@pytest.mark.usefixtures("prompt_refusals")
+@pytest.mark.usefixtures("no_refusal_delay")
 def test_no_route_answers_without_the_token(server: Running, monkeypatch: pytest.MonkeyPatch) -> None:
     compared: list[tuple[int, int]] = []
     monkeypatch.setattr(credentials.hmac, "compare_digest", lambda one, other: compared.append((len(one), len(other))) or one == other)
     for method, path in _calls(server):
         if path in OPEN_PATHS:
             continue
-        for wrong in WRONG:
+        for wrong in BAD_AUTHORIZATIONS:
             answer = _answer_before_the_body(server, method, path, wrong)
             assert answer.status == 401, (method, path, wrong)
             assert answer.headers["WWW-Authenticate"] == "Bearer"

@@ -33,7 +33,7 @@ def test_users_and_targets_outlast_the_admin_who_added_them(team: Team, how: str
 
 
 @pytest.mark.parametrize("how", ["remove", "demote"])
-def test_a_body_that_ends_after_the_rights_changes_nothing(team: Team, how: str) -> None:
+def test_a_request_is_refused_if_its_user_loses_the_right_while_sending_the_body(team: Team, how: str) -> None:
     ada, admin = team.add("ada", "admin"), team.server.http
 
     def slow_body() -> Iterator[bytes]:

@@ -17,7 +17,7 @@ import xxhash
 from orchestrator.storage.logs import LogStore, read_log
 from tests.api.conftest import Running
 from tests.api.job_logs import Logs
-from tests.api.server_state import job as job  # a fixture
+from tests.api.server_state import job_and_checkpoints as job_and_checkpoints  # a fixture
 from workers.checkpoint.catalog import stage_checkpoint
 from workers.contract.agent_messages import RestoreRejection
 from workers.contract.messages import CheckpointRecord
@@ -27,18 +27,18 @@ from workers.storage.folders import Untrusted, open_folder
 ARRAYS = "shared-0.safetensors"
 
 
-def moved(path: Path, outside: Path) -> None:
+def replace_with_link(path: Path, outside: Path) -> None:
     """A link to where it is now."""
     shutil.move(path, outside / path.name)
     path.symlink_to(outside / path.name)
 
 
-def piped(path: Path) -> None:
+def replace_with_pipe(path: Path) -> None:
     path.unlink()
     os.mkfifo(path)
 
 
-def rewritten(**changes: Any) -> Callable[[Path, Path], None]:
+def forge_manifest(**changes: Any) -> Callable[[Path, Path], None]:
     """Write a manifest with changed content and a valid checksum."""
 
     def write(step: Path, outside: Path) -> None:
@@ -50,45 +50,47 @@ def rewritten(**changes: Any) -> Callable[[Path, Path], None]:
     return write
 
 
-def file(name: str, size: Any = 6) -> dict[str, Any]:
+def manifest_entry(name: str, size: Any = 6) -> dict[str, Any]:
     return {"name": name, "bytes": size, "xxh3": xxhash.xxh3_64_hexdigest(b"secret")}
 
 
 ATTACKS: dict[str, Callable[[Path, Path], Any]] = {
-    "the manifest is a link": lambda step, outside: moved(step / "manifest.json", outside),
-    "the arrays are a link": lambda step, outside: moved(step / ARRAYS, outside),
+    "the manifest is a link": lambda step, outside: replace_with_link(step / "manifest.json", outside),
+    "the arrays are a link": lambda step, outside: replace_with_link(step / ARRAYS, outside),
     "the arrays are a link to a device": lambda step, _: ((step / ARRAYS).unlink(), (step / ARRAYS).symlink_to("/dev/zero")),
-    "the manifest is a pipe": lambda step, _: piped(step / "manifest.json"),
-    "the arrays are a pipe": lambda step, _: piped(step / ARRAYS),
-    "the checkpoint is a link": moved,
-    "all checkpoints are a link": lambda step, outside: moved(step.parent, outside),
-    "the job's folder is a link": lambda step, outside: moved(step.parent.parent, outside),
+    "the manifest is a pipe": lambda step, _: replace_with_pipe(step / "manifest.json"),
+    "the arrays are a pipe": lambda step, _: replace_with_pipe(step / ARRAYS),
+    "the checkpoint is a link": replace_with_link,
+    "all checkpoints are a link": lambda step, outside: replace_with_link(step.parent, outside),
+    "the job's folder is a link": lambda step, outside: replace_with_link(step.parent.parent, outside),
     "the job's folder is a pipe": lambda step, _: (shutil.rmtree(step.parent.parent), os.mkfifo(step.parent.parent)),
-    "a name with ..": rewritten(files=[file("../../../../../outside/secret")]),
-    "an absolute name": rewritten(files=[file("OUTSIDE/secret")]),
-    "files without end": rewritten(files=[file(f"rank-{n}.safetensors") for n in range(200_000)]),
-    "a file without end": lambda step, _: (rewritten(files=[file(ARRAYS, 2**43)])(step, _), os.truncate(step / ARRAYS, 2**43)),
-    "a manifest without end": lambda step, _: os.truncate(step / "manifest.json", 2**43),
-    "a text for a size": rewritten(files=[file(ARRAYS, "6")]),
-    "a negative size": rewritten(files=[file(ARRAYS, -6)]),
-    "more ranks than memory": rewritten(world_size=10**18),
-    "a time without end": rewritten(committed_at=1e300),
-    "no time at all": rewritten(committed_at=float("nan")),
-    "files that are none": rewritten(files={"a": 1}),
-    "nested without end": lambda step, _: (step / "manifest.json").write_text("[" * 1_000_000),
+    "a name with ..": forge_manifest(files=[manifest_entry("../../../../../outside/secret")]),
+    "an absolute name": forge_manifest(files=[manifest_entry("OUTSIDE/secret")]),
+    "200,000 files": forge_manifest(files=[manifest_entry(f"rank-{n}.safetensors") for n in range(200_000)]),
+    "a file of 8 TiB": lambda step, _: (forge_manifest(files=[manifest_entry(ARRAYS, 2**43)])(step, _), os.truncate(step / ARRAYS, 2**43)),
+    "a manifest of 8 TiB": lambda step, _: os.truncate(step / "manifest.json", 2**43),
+    "a text for a size": forge_manifest(files=[manifest_entry(ARRAYS, "6")]),
+    "a negative size": forge_manifest(files=[manifest_entry(ARRAYS, -6)]),
+    "more ranks than memory": forge_manifest(world_size=10**18),
+    "a commit time of 1e300": forge_manifest(committed_at=1e300),
+    "a commit time of NaN": forge_manifest(committed_at=float("nan")),
+    "files is not a list": forge_manifest(files={"a": 1}),
+    "a manifest nested a million deep": lambda step, _: (step / "manifest.json").write_text("[" * 1_000_000),
 }
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(60)
 @pytest.mark.parametrize("attack", ATTACKS)
-def test_a_checkpoint_leads_nowhere_else(server: Running, job: tuple[str, list[CheckpointRecord]], tmp_path: Path, attack: str) -> None:
+def test_a_tampered_checkpoint_is_refused_and_exposes_no_outside_file(
+    server: Running, job_and_checkpoints: tuple[str, list[CheckpointRecord]], tmp_path: Path, attack: str
+) -> None:
     outside = tmp_path / "outside"
     outside.mkdir()
     (outside / "secret").write_text("secret")
-    ATTACKS[attack](Path(job[1][1].url), outside)
+    ATTACKS[attack](Path(job_and_checkpoints[1][1].url), outside)
     there = sorted(outside.rglob("*"))
-    path = f"/api/v1/jobs/{job[0]}"
+    path = f"/api/v1/jobs/{job_and_checkpoints[0]}"
     with suppress(httpx.RemoteProtocolError):  # it breaks off, as for all damaged bytes
         download = server.http.get(f"{path}/checkpoints/20/download")
         assert (download.status_code, download.json()["code"]) == (409, "checkpoint_damaged")
@@ -108,25 +110,25 @@ def test_a_checkpoint_leads_nowhere_else(server: Running, job: tuple[str, list[C
         server.http.post(f"/api/v1/jobs/{retried.json()['id']}/cancel")
         server.control.reconciler.once()
     assert server.http.delete(path).status_code == 204
-    assert not os.path.lexists(server.state_dir / "storage" / "jobs" / job[0])
+    assert not os.path.lexists(server.state_dir / "storage" / "jobs" / job_and_checkpoints[0])
     assert sorted(outside.rglob("*")) == there
 
 
-LOGS: dict[str, Callable[[Path, Path], Any]] = {  # what becomes of the log
-    "a link": moved,
+LOG_ATTACKS: dict[str, Callable[[Path, Path], Any]] = {  # what becomes of the log
+    "a link": replace_with_link,
     "a link to a device": lambda log, _: (log.unlink(), log.symlink_to("/dev/zero")),
-    "a pipe": lambda log, _: piped(log),
-    "in a linked generation": lambda log, outside: moved(log.parent, outside),
-    "in linked logs": lambda log, outside: moved(log.parents[2], outside),
+    "a pipe": lambda log, _: replace_with_pipe(log),
+    "in a linked generation": lambda log, outside: replace_with_link(log.parent, outside),
+    "in linked logs": lambda log, outside: replace_with_link(log.parents[2], outside),
 }
 
 
 @pytest.mark.timeout(60)
-@pytest.mark.parametrize("attack", LOGS)
-def test_a_log_is_a_file_in_the_folder_of_its_job(server: Running, tmp_path: Path, attack: str) -> None:
+@pytest.mark.parametrize("attack", LOG_ATTACKS)
+def test_a_log_that_is_a_link_or_a_pipe_is_not_read(server: Running, tmp_path: Path, attack: str) -> None:
     logs = Logs(server)
     (tmp_path / "outside").mkdir()
-    LOGS[attack](logs.write(b"secret\n"), tmp_path / "outside")
+    LOG_ATTACKS[attack](logs.write(b"secret\n"), tmp_path / "outside")
     for parameters in ({}, {"tail": 5}, {"rank": 0, "generation": 0}):
         answer = server.http.get(f"/api/v1/jobs/{logs.id}/logs", params=parameters)
         assert (answer.status_code, answer.text) == (200, "") or "is not a plain folder" in answer.json()["detail"]
@@ -145,7 +147,7 @@ def test_a_log_that_becomes_a_link_after_it_was_listed_is_not_read(tmp_path: Pat
         read_log(parts, None, 100)
 
 
-def test_links_above_the_folder_of_a_job_are_the_operators(tmp_path: Path) -> None:
+def test_links_above_a_jobs_folder_are_followed_but_dot_dot_is_refused(tmp_path: Path) -> None:
     (tmp_path / "disk").mkdir()
     (tmp_path / "jobs").symlink_to("disk")
     folder = open_folder(f"{tmp_path}/jobs/job-aaaaaaaaaaaa").child("checkpoints")
@@ -167,11 +169,11 @@ def test_no_folder_is_made_through_a_link(tmp_path: Path) -> None:
     assert list(outside.iterdir()) == []
 
 
-def test_staging_writes_no_file_outside_of_shared_memory(job: tuple[str, list[CheckpointRecord]], tmp_path: Path) -> None:
+def test_staging_writes_no_file_outside_of_shared_memory(job_and_checkpoints: tuple[str, list[CheckpointRecord]], tmp_path: Path) -> None:
     """A job that starts from another one reads what that one has left."""
-    url = job[1][1].url
+    url = job_and_checkpoints[1][1].url
     (tmp_path / "outside").mkdir()
-    rewritten(files=[file("../../outside/rank-0.safetensors")])(Path(url), tmp_path)
+    forge_manifest(files=[manifest_entry("../../outside/rank-0.safetensors")])(Path(url), tmp_path)
     (tmp_path / "shm").mkdir(exist_ok=True)
     problem = stage_checkpoint(url, tmp_path / "shm", "staged", [0], 1)
     assert problem is not None

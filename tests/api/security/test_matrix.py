@@ -13,7 +13,7 @@ from tests.api.conftest import Running
 from tests.api.security.conftest import Team
 
 ROLES = ("viewer", "submitter", "operator", "admin")
-VALUES = {"action": "pin", "sha256": "a" * 64, "name": "x", "token_id": "x", "exec_id": "x"}
+PATH_PARAMETERS = {"action": "pin", "sha256": "a" * 64, "name": "x", "token_id": "x", "exec_id": "x"}
 NODE_VERBS = ("cordon", "drain", "uncordon", "check", "clear")
 
 
@@ -42,7 +42,7 @@ def lowest_role(method: str, template: str) -> str:
     return "viewer"
 
 
-def expected(role: str, method: str, template: str, is_foreign: bool) -> str:
+def expected_access(role: str, method: str, template: str, is_foreign: bool) -> str:
     if ROLES.index(role) < ROLES.index(lowest_role(method, template)):
         return "forbidden"
     if not (is_foreign and "{ref}" in template) or role == "admin":
@@ -55,7 +55,7 @@ def expected(role: str, method: str, template: str, is_foreign: bool) -> str:
 @pytest.mark.slow
 @pytest.mark.parametrize("of_pages", [False, True], ids=["api", "pages"])
 @pytest.mark.parametrize("role", ROLES)
-def test_each_route_refuses_who_may_not(team: Team, role: str, of_pages: bool) -> None:
+def test_each_route_gives_each_role_exactly_its_access(team: Team, role: str, of_pages: bool) -> None:
     client = team.add("ann", role, "own")
     team.add("bob", "viewer", "foreign")
     jobs = {project: team.server.submit(project=project, name=f"{project}-secret")["id"] for project in ("own", "foreign")}
@@ -65,7 +65,7 @@ def test_each_route_refuses_who_may_not(team: Team, role: str, of_pages: bool) -
     assert len(listed) > 30
     for method, template, project in ((*route, project) for route in listed for project in jobs if project == "own" or "{ref}" in route[1]):
         path = re.sub(
-            r"\{(\w+)(:\w+)?\}", lambda match, job=jobs[project]: job if match[1] == "ref" else VALUES.get(match[1], "1"), template
+            r"\{(\w+)(:\w+)?\}", lambda match, job=jobs[project]: job if match[1] == "ref" else PATH_PARAMETERS.get(match[1], "1"), template
         )
         assert permissions.find_access_rule(method, path).is_listed, template
         if of_pages:
@@ -79,7 +79,7 @@ def test_each_route_refuses_who_may_not(team: Team, role: str, of_pages: bool) -
         hidden = answer.status_code == 404 and "o job has the id" in answer.text
         found = "forbidden" if answer.status_code == 403 else "hidden" if hidden else "allowed"
         leaks = role in ("viewer", "submitter") and "foreign-secret" in answer.text
-        if found != expected(role, method, template, project == "foreign") or leaks or answer.status_code in (401, 500):
+        if found != expected_access(role, method, template, project == "foreign") or leaks or answer.status_code in (401, 500):
             wrong.append(f"{method} {template} for a job of {project}: {answer.status_code} {answer.text[:150]}")
     assert wrong == []
 

@@ -14,19 +14,19 @@ from tests.api.cli.calls import job_file, keepstep
 from tests.api.conftest import Running
 from tests.api.security.conftest import Team
 
-VALUE = "hunter2-hunter2"
+SECRET = "hunter2-hunter2"
 DEFAULTS = {"priority": 70, "env": {"A": "a", "B": "b"}, "timeouts.run_hours": 5, "timeouts.grace_s": 7}
 
 
 def set_project(server: Running, name: str = "default", **changes: Any) -> httpx.Response:
     answer = server.http.post(f"/api/v1/projects/{name}", json=changes)
-    assert VALUE not in answer.text
+    assert SECRET not in answer.text
     return answer
 
 
-def test_the_fields_of_a_job_win(server: Running) -> None:
+def test_the_fields_of_a_job_override_the_defaults_of_its_project(server: Running) -> None:
     set_project(server, defaults=DEFAULTS | {"env.C": "c"})
-    spec = server.submit(priority=50, env={"A": "own"}, secrets={"C": VALUE}, timeouts={"run_hours": None})["spec"]
+    spec = server.submit(priority=50, env={"A": "own"}, secrets={"C": SECRET}, timeouts={"run_hours": None})["spec"]
     assert (spec["priority"], spec["env"]) == (50, {"A": "own", "B": "b"})
     assert (spec["timeouts"]["run_hours"], spec["timeouts"]["grace_s"]) == (None, 7)
 
@@ -39,7 +39,7 @@ def test_a_default_gpu_type_applies_only_to_jobs_with_gpus(server: Running, gpus
 
 def test_the_command_line_and_curl_give_the_same_job(server: Running, tmp_path: Path) -> None:
     state = ("--state-dir", str(server.state_dir))
-    done = keepstep("project", "set", "default", "--default", "env.LR=1e-4", "--secret", "TOKEN", *state, TOKEN=VALUE)
+    done = keepstep("project", "set", "default", "--default", "env.LR=1e-4", "--secret", "TOKEN", *state, TOKEN=SECRET)
     assert "default has defaults: env.LR=1e-4\ndefault has secrets: TOKEN" in done.stdout
     file = job_file(tmp_path)
     by_command = json.loads(keepstep("submit", "-d", "--json", "-f", str(file), *state).stdout)
@@ -49,7 +49,7 @@ def test_the_command_line_and_curl_give_the_same_job(server: Running, tmp_path: 
 
 
 def test_null_removes_an_entry_or_a_section(server: Running) -> None:
-    set_project(server, defaults=DEFAULTS, secrets={"ONE": VALUE, "TWO": VALUE})
+    set_project(server, defaults=DEFAULTS, secrets={"ONE": SECRET, "TWO": SECRET})
     project = set_project(server, defaults={"env.A": None, "timeouts": None}, secrets={"ONE": None}).json()
     assert (project["defaults"], project["secrets"]) == ({"priority": 70, "env.B": "b"}, ["TWO"])
 
@@ -61,19 +61,19 @@ def test_null_removes_an_entry_or_a_section(server: Running) -> None:
         ({"defaults": {"resources.gpus": 1}}, "defaults.resources.gpus"),
         ({"defaults": {"priority": 1, "priority.x": 1}}, "defaults.priority.x"),
         ({"defaults": {"command": "true"}}, "defaults.command"),
-        ({"defaults": {"secrets": {"TOKEN": VALUE}}}, "defaults.secrets"),
-        ({"defaults": {"env.HF_TOKEN": VALUE}}, "defaults.env.HF_TOKEN"),
-        ({"defaults": {"env.A": "a"}, "secrets": {"A": VALUE}}, "secrets"),
-        ({"secrets": {"RANK": VALUE}}, "secrets.RANK"),
-        ({"secrets": {VALUE: "TOKEN"}}, "secrets"),
-        ({"secrets": {"TOKEN": [VALUE]}}, "secrets.TOKEN"),
-        ({"secrets": {"TOKEN": VALUE * 2000}}, "secrets"),
+        ({"defaults": {"secrets": {"TOKEN": SECRET}}}, "defaults.secrets"),
+        ({"defaults": {"env.HF_TOKEN": SECRET}}, "defaults.env.HF_TOKEN"),
+        ({"defaults": {"env.A": "a"}, "secrets": {"A": SECRET}}, "secrets"),
+        ({"secrets": {"RANK": SECRET}}, "secrets.RANK"),
+        ({"secrets": {SECRET: "TOKEN"}}, "secrets"),
+        ({"secrets": {"TOKEN": [SECRET]}}, "secrets.TOKEN"),
+        ({"secrets": {"TOKEN": SECRET * 2000}}, "secrets"),
     ],
 )
 def test_a_refusal_names_the_field_and_saves_nothing(server: Running, team: Team, changes: dict[str, Any], field: str) -> None:
     assert [error["field"] for error in set_project(server, "vision", **changes).json()["errors"]] == [field]
     assert "vision" not in server.http.get("/api/v1/projects").text
-    assert VALUE not in str(team.audit())
+    assert SECRET not in str(team.audit())
 
 
 def test_a_conflict_with_a_default_names_the_project(server: Running) -> None:
@@ -88,18 +88,18 @@ def test_a_retry_gets_no_later_default(server: Running) -> None:
 
 
 def test_a_secret_is_stored_encrypted_and_never_shown(server: Running, team: Team) -> None:
-    set_project(server, secrets={"TOKEN": VALUE})
-    assert VALUE not in str(server.submit())
+    set_project(server, secrets={"TOKEN": SECRET})
+    assert SECRET not in str(server.submit())
     assert team.audit(action="ProjectSet")[0]["detail"] == "secrets.TOKEN set"
-    assert [path for path in server.state_dir.rglob("*") if path.is_file() and VALUE.encode() in path.read_bytes()] == []
+    assert [path for path in server.state_dir.rglob("*") if path.is_file() and SECRET.encode() in path.read_bytes()] == []
 
 
 def test_a_short_secret_gets_a_warning(server: Running) -> None:
     assert "can show PIN" in set_project(server, secrets={"PIN": "1234"}).json()["warning"]
 
 
-def test_another_project_neither_sees_nor_gets_them(server: Running, team: Team) -> None:
-    set_project(server, defaults=DEFAULTS, secrets={"TOKEN": VALUE})
+def test_another_project_neither_sees_nor_gets_the_defaults_and_secrets(server: Running, team: Team) -> None:
+    set_project(server, defaults=DEFAULTS, secrets={"TOKEN": SECRET})
     set_project(server, "speech", defaults={"priority": 10})
     sam = team.add("sam", "submitter", "speech")
     foreign = sam.get("/projects").json()["items"][0]

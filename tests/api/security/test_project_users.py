@@ -59,7 +59,7 @@ def test_jobs_may_run_as_root_while_all_users_are_admins(team: Team) -> None:
 
 
 @pytest.mark.parametrize("role", ["viewer", "submitter", "operator"])
-def test_any_other_user_ends_the_root_jobs_of_admins(team: Team, monkeypatch: pytest.MonkeyPatch, role: str) -> None:
+def test_jobs_of_admins_stop_running_as_root_once_a_non_admin_exists(team: Team, monkeypatch: pytest.MonkeyPatch, role: str) -> None:
     team.add("ann", role, "vision")
     job = store_job(team.server)
     pretend_root(monkeypatch)
@@ -135,6 +135,6 @@ def test_a_job_is_refused_when_no_uid_is_left(server: Running) -> None:
 
 
 @pytest.mark.parametrize("text", ["0-100", "6000-5000", "60000-70000", "5000", "70000-4294967295"])
-def test_a_dangerous_range_is_refused(tmp_path: Path, text: str) -> None:
+def test_a_dangerous_uid_range_is_refused(tmp_path: Path, text: str) -> None:
     with pytest.raises(SettingsError, match=r"project_uids.*FIRST-LAST"):
         load_server_settings(tmp_path, project_uids=text)

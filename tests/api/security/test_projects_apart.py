@@ -14,7 +14,7 @@ from api.security import auth
 from orchestrator.jobs.model.states import JobState
 from tests.api.archives import zipped
 from tests.api.old_uploads import write_upload
-from tests.api.pages.histories import trained
+from tests.api.pages.histories import store_trained_job
 from tests.api.security.conftest import Team
 from tests.api.server_state import change_job, store_checkpoints
 
@@ -33,7 +33,7 @@ def submit(team: Team, client: httpx.Client, **fields: Any) -> httpx.Response:
     return client.post("/jobs", json=team.server.spec(**fields))
 
 
-def refused(answer: httpx.Response) -> list[str]:
+def refused_fields(answer: httpx.Response) -> list[str]:
     assert answer.status_code == 422, answer.text
     return [error["field"] for error in answer.json()["errors"]]
 
@@ -42,7 +42,7 @@ def test_a_job_gets_its_users_project_and_name(team: Team, ann: httpx.Client, ev
     made = submit(team, ann).json()
     assert (made["project"], made["spec"]["project"], made["user"]) == ("vision", "vision", "ann")
     assert submit(team, eve, project="vision").status_code == 403
-    assert refused(submit(team, team.add("both", "submitter", "vision", "evil"))) == ["project"]
+    assert refused_fields(submit(team, team.add("both", "submitter", "vision", "evil"))) == ["project"]
     assert team.server.submit()["project"] == "default"
 
 
@@ -54,7 +54,7 @@ def test_names_lists_and_idempotency_keys_do_not_cross(team: Team, ann: httpx.Cl
 
 
 def test_usage_shows_only_own_projects(team: Team, eve: httpx.Client) -> None:
-    trained(team.server)
+    store_trained_job(team.server)
     assert team.add("payer", "viewer", "*").get("/usage", params={"group_by": "project"}).json()["items"][0]["key"] == "default"
     assert eve.get("/usage").json()["items"] == []
 
@@ -68,14 +68,14 @@ def test_checkpoints_and_outputs_of_another_project_cannot_be_named(
     change_job(team.server, job["id"], state=JobState.CANCELLED, ended_at=1.0)
     (link := tmp_path.parent / f"{tmp_path.name}-link").symlink_to(record.url)
     ways = [record.url, f"file://{record.url}", str(link), f"simplecache::file://{record.url}", f"/usr/..{record.url}"]
-    assert refused(submit(team, eve, start_from={"job": job["id"]})) == ["start_from.job"]
-    assert refused(submit(team, eve, inputs={"x": {"job": job["id"], "output": "model"}})) == ["inputs.x"]
+    assert refused_fields(submit(team, eve, start_from={"job": job["id"]})) == ["start_from.job"]
+    assert refused_fields(submit(team, eve, inputs={"x": {"job": job["id"], "output": "model"}})) == ["inputs.x"]
     for path in ways:
-        assert refused(submit(team, eve, start_from={"path": path})) == ["start_from.path"], path
-        assert refused(eve.post("/jobs/plan", json=team.server.spec(start_from={"path": path}))) == ["start_from.path"], path
+        assert refused_fields(submit(team, eve, start_from={"path": path})) == ["start_from.path"], path
+        assert refused_fields(eve.post("/jobs/plan", json=team.server.spec(start_from={"path": path}))) == ["start_from.path"], path
     for path in (*ways, job["folder"], str(tmp_path / "storage"), str(tmp_path / "token"), "/", "/proc/1/environ"):
-        assert refused(submit(team, eve, inputs={"x": path})) == ["inputs.x"], path
-    assert refused(submit(team, eve, checkpoint={"storage": job["folder"]})) == ["checkpoint.storage"]
+        assert refused_fields(submit(team, eve, inputs={"x": path})) == ["inputs.x"], path
+    assert refused_fields(submit(team, eve, checkpoint={"storage": job["folder"]})) == ["checkpoint.storage"]
     assert team.add("ops", "operator").post("/jobs", json=team.server.spec(start_from={"job": job["id"]})).status_code == 403
     assert submit(team, ann, start_from={"job": job["id"]}).status_code == 201
 
@@ -103,17 +103,17 @@ def test_knowing_the_hash_of_a_bundle_is_not_enough(team: Team, ann: httpx.Clien
     typo = team.server.spec(bundle=sha, command=["python", "trian.py"])
     assert ["is not in the job" in client.post("/jobs/plan", json=typo).text for client in (ann, eve)] == [True, False]
     assert eve.put(f"/bundles/{sha}", content=b"other").status_code == 422
-    assert refused(submit(team, eve, bundle=sha, start_from={"path": "checkpoint"})) == ["bundle"]
+    assert refused_fields(submit(team, eve, bundle=sha, start_from={"path": "checkpoint"})) == ["bundle"]
     assert eve.post("/jobs", files={"spec": json.dumps(team.server.spec()), "code": code}).status_code == 201
 
 
-def test_nor_the_id_of_an_upload(team: Team, ann: httpx.Client, eve: httpx.Client) -> None:
+def test_knowing_the_path_of_another_projects_upload_is_not_enough(team: Team, ann: httpx.Client, eve: httpx.Client) -> None:
     upload = write_upload(team.server.state_dir / "storage", {"a.txt": b"secret"})
     project = submit(team, ann).json()["project"]
     team.server.control.store.projects.add_owner(upload.name, f"project:{project}")
     assert submit(team, ann, inputs={"x": str(upload)}).status_code == 201
     for path in (upload, upload / "parts", upload.parent):
-        assert refused(submit(team, eve, inputs={"x": str(path)})) == ["inputs.x"]
+        assert refused_fields(submit(team, eve, inputs={"x": str(path)})) == ["inputs.x"]
 
 
 @pytest.mark.slow
@@ -144,7 +144,7 @@ def test_a_stream_is_refused_to_strangers_and_ends_with_its_token(
 def test_an_own_jobs_id_opens_only_its_folder_and_the_server_fetches_no_web_address(team: Team, ann: httpx.Client) -> None:
     job = submit(team, ann).json()["id"]
     for place in (f"s3://theirs/{job}", f"/usr/share/{job}", "http://169.254.169.254/latest", "s3://theirs/data?versionId=1"):
-        assert refused(submit(team, ann, checkpoint={"storage": place})) == ["checkpoint.storage"], place
+        assert refused_fields(submit(team, ann, checkpoint={"storage": place})) == ["checkpoint.storage"], place
     (work := Path(team.server.control.services.layout.jobs, job, "work")).mkdir(parents=True)
     (work / "a.txt").touch()
     assert submit(team, ann, inputs={"x": str(work)}).status_code == 201
@@ -157,7 +157,7 @@ def test_a_link_does_not_replace_the_session_of_another_user(team: Team, ann: ht
     assert browser.get("/api/v1/me").json()["name"] == "ann"
 
 
-def test_a_key_does_not_show_a_job_of_a_project_that_its_user_has_left(team: Team, ann: httpx.Client, eve: httpx.Client) -> None:
+def test_an_idempotency_key_reveals_no_job_of_a_project_that_its_user_has_left(team: Team, ann: httpx.Client, eve: httpx.Client) -> None:
     request = {"json": team.server.spec(), "headers": {"Idempotency-Key": "once"}}
     job = ann.post("/jobs", **request).json()["id"]
     team.server.http.post("/api/v1/users/ann", json={"projects": ["default"]}).raise_for_status()
@@ -173,7 +173,7 @@ def test_a_link_cannot_hide_a_foreign_jobs_id_in_the_storage(
     team.server.http.post("/api/v1/projects/evil", json={"paths": [str(own)]}).raise_for_status()
     link = own / team.server.submit()["id"]
     link.symlink_to(own)
-    assert refused(submit(team, eve, checkpoint={"storage": str(link)})) == ["checkpoint.storage"]
+    assert refused_fields(submit(team, eve, checkpoint={"storage": str(link)})) == ["checkpoint.storage"]
     assert submit(team, eve, checkpoint={"storage": str(link.rename(own / "runs"))}).status_code == 201
 
 
@@ -182,4 +182,4 @@ def test_a_second_scheme_does_not_hide_the_bucket_of_another_project(team: Team,
     own_login = {"AWS_REGION": "us-east-1"}  # so the server does not ask the bucket
     assert submit(team, ann, inputs={"x": "s3://bucket/vision/12:00"}, env=own_login).status_code == 201
     for url in ("s3://s3://bucket/vision", "s3://s3a://bucket/vision"):
-        assert refused(submit(team, eve, inputs={"x": url}, env=own_login)) == ["inputs.x"]
+        assert refused_fields(submit(team, eve, inputs={"x": url}, env=own_login)) == ["inputs.x"]

@@ -60,11 +60,12 @@ def source(server: Running, team: Team) -> SourceJob:
     return SourceJob(server, job_id, folder, newest)
 
 
-def end(server: Running, job_id: str) -> None:
+def end_job(server: Running, job_id: str) -> None:
+    """End it three days ago, so that ``run_retention``, which keeps one day, may delete it."""
     change_job(server, job_id, state=JobState.FAILED, ended_at=time.time() - 3 * 86400)
 
 
-def expire(server: Running) -> None:
+def run_retention(server: Running) -> None:
     control = server.control
     with control.store._engine.begin() as connection:
         connection.execute(update(EVENTS).values(at=1.0))
@@ -86,7 +87,7 @@ def store_job(server: Running, origin: Origin | None = None, **fields: Any) -> s
     return job.id
 
 
-def conflict(answer: httpx.Response) -> str:
+def conflict_text(answer: httpx.Response) -> str:
     assert answer.status_code == 409, answer.text
     return answer.text
 
@@ -98,7 +99,7 @@ def refusal(server: Running, **fields: Any) -> str:
 
 
 def test_a_path_into_a_job_keeps_it_from_deletion_and_expiry(server: Running, source: SourceJob, tmp_path: Path) -> None:
-    end(server, source.id)
+    end_job(server, source.id)
     (tmp_path / "into").symlink_to(source.folder.relative_to(tmp_path))
     (tmp_path / "data").mkdir()
     (source.folder / "out").symlink_to(tmp_path / "data")
@@ -109,13 +110,13 @@ def test_a_path_into_a_job_keeps_it_from_deletion_and_expiry(server: Running, so
         {"start_from": {"path": source.newest}},
     ):
         reader = server.submit(**fields)["id"]
-        assert reader in conflict(source.delete())
-        end(server, reader)
+        assert reader in conflict_text(source.delete())
+        end_job(server, reader)
         retry = Client().retry(reader)["id"]
-        expire(server)
-        assert retry in conflict(source.delete())
-        end(server, retry)
-    expire(server)
+        run_retention(server)
+        assert retry in conflict_text(source.delete())
+        end_job(server, retry)
+    run_retention(server)
     assert not source.folder.exists()
 
 
@@ -128,9 +129,9 @@ def test_storage_inside_a_job_is_refused(server: Running, source: SourceJob, tmp
 
 def test_a_url_into_a_job_in_a_bucket_keeps_it(server: Running) -> None:
     owner = store_job(server, checkpoint={"storage": "s3://bucket/runs/"})
-    end(server, owner)
+    end_job(server, owner)
     reader = store_job(server, inputs={"data": f"s3a://bucket/runs//{owner}/outputs"})
-    assert reader in conflict(server.http.delete(f"/api/v1/jobs/{owner}"))
+    assert reader in conflict_text(server.http.delete(f"/api/v1/jobs/{owner}"))
 
 
 def test_a_bundle_stays_for_its_code_and_for_a_checkpoint_in_it(server: Running) -> None:
@@ -140,7 +141,7 @@ def test_a_bundle_stays_for_its_code_and_for_a_checkpoint_in_it(server: Running)
         bundle.touch()
         os.utime(bundle, (1, 1))
     store_job(server, Origin("", f"{checkpoint}/a.tar", 5), bundle=code.stem)  # a retry with new code
-    expire(server)
+    run_retention(server)
     assert sorted(code.parent.iterdir()) == [code, checkpoint]
 
 
@@ -150,9 +151,9 @@ def test_a_needed_checkpoint_stays_pinned_and_is_not_pruned(server: Running, sou
         source.post("checkpoints/20/pin").raise_for_status()
         reader = server.submit(**fields)["id"]
         source.post("checkpoints/10/unpin").raise_for_status()
-        assert reader in conflict(source.post("checkpoints/20/unpin"))
+        assert reader in conflict_text(source.post("checkpoints/20/unpin"))
         assert not catalog.remove_checkpoint(source.newest)
-        end(server, reader)
+        end_job(server, reader)
         source.post("checkpoints/20/unpin").raise_for_status()
         assert "pin it first" in refusal(server, **fields)
         assert "pin it first" in server.http.post(f"/api/v1/jobs/{reader}/retry").text
@@ -166,13 +167,13 @@ def test_a_folder_that_an_active_job_prunes_is_no_input(server: Running, source:
 
 
 def test_a_retry_is_refused_if_its_start_is_gone(server: Running, source: SourceJob) -> None:
-    end(server, source.id)
+    end_job(server, source.id)
     by_id, by_path = (server.submit(start_from=start)["id"] for start in ({"job": source.id}, {"path": source.newest}))
-    end(server, by_id)
-    end(server, by_path)
+    end_job(server, by_id)
+    end_job(server, by_path)
     catalog.remove_checkpoint(source.newest)
     server.control.store.relist(source.id, [], [source.newest])
-    assert "is removed by now" in conflict(server.http.post(f"/api/v1/jobs/{by_id}/retry"))
+    assert "is removed by now" in conflict_text(server.http.post(f"/api/v1/jobs/{by_id}/retry"))
     assert "no checkpoint found" in server.http.post(f"/api/v1/jobs/{by_path}/retry").text
 
 
@@ -182,32 +183,32 @@ def test_the_drill_spares_a_pinned_or_needed_checkpoint(server: Running, source:
     with pytest.raises(ValueError, match="is pinned"):
         corrupt_byte(source.newest)  # what the coordinator calls
     assert catalog.verify_checkpoint(source.newest) is None
-    assert "is pinned" in conflict(source.post("drills", fault="corrupt_checkpoint"))
+    assert "is pinned" in conflict_text(source.post("drills", fault="corrupt_checkpoint"))
     source.post("checkpoints/20/unpin").raise_for_status()
     reader = store_job(server, Origin("", source.newest, 20))
-    assert reader in conflict(source.post("drills", fault="corrupt_checkpoint"))
+    assert reader in conflict_text(source.post("drills", fault="corrupt_checkpoint"))
 
 
 def test_mentioning_a_job_does_not_keep_it(server: Running, source: SourceJob, tmp_path: Path) -> None:
-    end(server, source.id)
+    end_job(server, source.id)
     (download := tmp_path / source.id).mkdir()
     server.submit(project="b", labels={"job": source.id, "output": "model"}, inputs={"copy": str(download)})
     assert source.delete().status_code == 204
 
 
 def test_a_refusal_hides_jobs_of_other_projects(server: Running, team: Team, source: SourceJob) -> None:
-    end(server, source.id)
+    end_job(server, source.id)
     reader = server.submit(project="b", start_from={"job": source.id})["id"]
-    text = conflict(team.client(team.tokens["ann"]).delete(f"/jobs/{source.id}"))
+    text = conflict_text(team.client(team.tokens["ann"]).delete(f"/jobs/{source.id}"))
     assert reader not in text
     assert "a job in another project" in text
 
 
 def test_a_job_and_its_retry_know_that_their_checkpoint_is_of_another_project(server: Running, source: SourceJob) -> None:
-    end(server, source.id)
+    end_job(server, source.id)
     for project, expected in (("a", False), ("b", True)):
         first = server.submit(project=project, start_from={"job": source.id})["id"]
-        end(server, first)
+        end_job(server, first)
         retry = server.http.post(f"/api/v1/jobs/{first}/retry", json={}).json()["id"]
         for job in map(server.control.store.job, (first, retry)):
             assert job is not None
@@ -215,7 +216,7 @@ def test_a_job_and_its_retry_know_that_their_checkpoint_is_of_another_project(se
 
 
 def test_a_name_in_a_spec_means_a_job_of_its_project(server: Running, source: SourceJob) -> None:
-    end(server, source.id)
+    end_job(server, source.id)
     inputs = {"inputs": {"data": {"job": "base", "output": "model"}}}
     uses = (inputs, {"start_from": {"job": "base"}}, {"after": [{"job": "base"}]})
     for fields in uses:
@@ -227,8 +228,8 @@ def test_a_name_in_a_spec_means_a_job_of_its_project(server: Running, source: So
 
 
 def test_a_name_that_several_visible_projects_have_is_refused(server: Running, team: Team, source: SourceJob) -> None:
-    end(server, source.id)
+    end_job(server, source.id)
     server.submit(name="base", project="b")
     for method, action in (("GET", ""), ("GET", "/files"), ("GET", "/logs"), ("POST", "/cancel"), ("POST", "/retry")):
-        assert "ambiguous_name" in conflict(server.http.request(method, f"/api/v1/jobs/base{action}"))
+        assert "ambiguous_name" in conflict_text(server.http.request(method, f"/api/v1/jobs/base{action}"))
     assert team.client(team.tokens["ann"]).get("/jobs/base").json()["id"] == source.id

@@ -25,14 +25,14 @@ def issuer() -> Iterator[str]:
 
 
 @pytest.fixture
-def team(tmp_path: Path, upgraded: Path, issuer: str, prompt_refusals: None) -> Iterator[Team]:
+def team(tmp_path: Path, upgraded: Path, issuer: str, no_refusal_delay: None) -> Iterator[Team]:
     provider = OidcProvider(load_server_settings(tmp_path, oidc_issuer=issuer, oidc_client_id="keepstep", oidc_client_secret="secret"))
     with serving(tmp_path, upgraded, NoCluster(), provider) as server, ExitStack() as stack:
         (team := Team(server, stack)).add("ann@example.com", "submitter", "vision")
         yield team
 
 
-def way_back(browser: httpx.Client, sub: str) -> str:
+def sign_in_at_provider(browser: httpx.Client, sub: str) -> str:
     """Sign in at the provider, and return where it sends the browser."""
     there = browser.get("/login/sso", params={"next": "/projects"}).headers["location"]
     assert "code_challenge=" in there
@@ -43,7 +43,7 @@ def way_back(browser: httpx.Client, sub: str) -> str:
 def test_a_known_user_signs_in_and_can_be_revoked(team: Team) -> None:
     browser = team.browser()
     assert "/login/sso" in browser.get("/login").text
-    assert browser.get(way_back(browser, "ann")).headers["location"] == "/projects"
+    assert browser.get(sign_in_at_provider(browser, "ann")).headers["location"] == "/projects"
     assert browser.get("/api/v1/me").json() == {"name": "ann@example.com", "role": "submitter", "projects": ["vision"]}
     (login,) = team.audit(action="Login")
     team.server.http.delete(f"/api/v1/tokens/{login['token_id']}").raise_for_status()
@@ -55,9 +55,9 @@ def test_a_known_user_signs_in_and_can_be_revoked(team: Team) -> None:
     ("sub", "why"),
     [("forger", "has not verified"), ("silent", "has not verified"), ("stranger", "has no user stranger@"), ("admin", "no email address")],
 )
-def test_others_learn_why_not(team: Team, sub: str, why: str) -> None:
+def test_a_refused_sign_in_shows_and_audits_its_reason(team: Team, sub: str, why: str) -> None:
     browser = team.browser()
-    answer = browser.get(way_back(browser, sub))
+    answer = browser.get(sign_in_at_provider(browser, sub))
     assert (answer.status_code, why in answer.text, browser.get("/jobs").status_code) == (403, True, 303)
     assert why in str(team.audit(action="LoginFailed")[0]["detail"])
 
@@ -66,7 +66,7 @@ def test_others_learn_why_not(team: Team, sub: str, why: str) -> None:
 def test_the_providers_answer_works_only_in_the_browser_that_asked(team: Team) -> None:
     victim = team.browser()
     victim.get("/login/sso")
-    assert victim.get(way_back(team.browser(), "ann")).status_code == 403
+    assert victim.get(sign_in_at_provider(team.browser(), "ann")).status_code == 403
 
 
 @pytest.mark.slow

@@ -27,7 +27,7 @@ def test_a_local_client_cannot_choose_its_address(team: Team) -> None:
     assert team.audit()[-1]["address"] == "127.0.0.1"
 
 
-@pytest.mark.usefixtures("prompt_refusals")
+@pytest.mark.usefixtures("no_refusal_delay")
 def test_a_stranger_does_not_learn_rays_error(server: Running, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(vars(server.control.services.health), "cluster_problem", lambda: "no answer from 10.1.2.3")
     for headers in ({}, {"Authorization": "Bearer guess"}):

@@ -60,6 +60,7 @@ class Notifier:
 
 @pytest.fixture
 def notifier(server: Running, caplog: pytest.LogCaptureFixture) -> Iterator[Notifier]:
+    """Target URLs contain "hush". The teardown checks that no log, answer or database file reveals it."""
     caplog.set_level(logging.DEBUG)
     log = logging.StreamHandler(io.StringIO())  # at the root, as in a server; pytest's own also reads loggers that do not propagate
     logging.root.addHandler(log)
@@ -214,7 +215,9 @@ def test_bad_targets_are_refused_without_their_url(notifier: Notifier, monkeypat
 
 
 @pytest.mark.slow
-def test_an_operator_uses_the_commands(notifier: Notifier, team: Team, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_operator_adds_tests_lists_and_removes_a_target_by_command(
+    notifier: Notifier, team: Team, monkeypatch: pytest.MonkeyPatch
+) -> None:
     team.add("olga", "operator")
     monkeypatch.setenv("KEEPSTEP_TOKEN", team.tokens["olga"])
     monkeypatch.setattr(sys, "stdin", io.StringIO(f"http://{notifier.place}\n"))

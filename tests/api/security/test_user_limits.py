@@ -56,20 +56,20 @@ class HeldConnections:
 
 
 @pytest.fixture
-def held(server: Running) -> Iterator[HeldConnections]:
+def open_connections(server: Running) -> Iterator[HeldConnections]:
     with ExitStack() as stack:
         yield HeldConnections(server, stack)
 
 
-def test_connections_count_across_tokens_until_they_close(server: Running, team: Team, held: HeldConnections) -> None:
+def test_connections_count_across_tokens_until_they_close(server: Running, team: Team, open_connections: HeldConnections) -> None:
     set_limits(server, connections=2)
     ann = team.add("ann", "viewer", "default")
     second_token = ann.post("/tokens", json={"name": "second"}).json()["token"]
-    assert [held.follow(token) for token in (team.tokens["ann"], second_token, TOKEN, TOKEN, TOKEN)] == [200] * 5
+    assert [open_connections.follow(token) for token in (team.tokens["ann"], second_token, TOKEN, TOKEN, TOKEN)] == [200] * 5
     refusal = ann.get("/jobs").json()
     assert (refusal["status"], refusal["code"]) == (429, "too_many_connections")
     assert "user_connections" in refusal["detail"]
-    held.sockets[0].close()
+    open_connections.sockets[0].close()
     while ann.get("/jobs").status_code != 200:
         time.sleep(0.01)
 

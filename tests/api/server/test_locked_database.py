@@ -24,7 +24,7 @@ sys.stdin.read()
 
 
 @contextmanager
-def held(server: Running) -> Iterator[Callable[[], None]]:
+def database_locked(server: Running) -> Iterator[Callable[[], None]]:
     """Lock the file from another process until the test calls the yielded function."""
     holder = subprocess.Popen(
         [sys.executable, "-c", HOLDER, server.state_dir / "keepstep.db"], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
@@ -53,7 +53,7 @@ def submit(server: Running, name: str) -> httpx.Response:
     return server.http.post("/api/v1/jobs", json=server.spec(name=name), headers={"Idempotency-Key": name})
 
 
-def until_seen(server: Running, name: str) -> None:
+def wait_until_reconciled(server: Running, name: str) -> None:
     """The reconciler has saved its first decision about the job."""
     deadline = time.monotonic() + 20
     while server.http.get(f"/api/v1/jobs/{name}").json()["reason"] == "Queued":
@@ -65,8 +65,8 @@ def until_seen(server: Running, name: str) -> None:
 @pytest.mark.usefixtures("short_lock_timeout")
 def test_a_lasting_lock_gives_503_and_the_loop_continues_after_it(reconciling_server: Running) -> None:
     assert submit(reconciling_server, "before").status_code == 201
-    until_seen(reconciling_server, "before")
-    with held(reconciling_server) as release:
+    wait_until_reconciled(reconciling_server, "before")
+    with database_locked(reconciling_server) as release:
         refused = [submit(reconciling_server, f"job-{number}") for number in range(2)]
         assert [(answer.status_code, answer.json()["code"]) for answer in refused] == [(503, "unavailable")] * 2
         assert all(int(answer.headers["Retry-After"]) > 0 for answer in refused)
@@ -76,5 +76,5 @@ def test_a_lasting_lock_gives_503_and_the_loop_continues_after_it(reconciling_se
         release()
     assert [answer.status_code for answer in (submit(reconciling_server, "job-0"), submit(reconciling_server, "job-1"))] == [201] * 2
     assert [job["name"] for job in reconciling_server.http.get("/api/v1/jobs").json()["items"]] == ["job-1", "job-0", "before"]
-    until_seen(reconciling_server, "job-1")
+    wait_until_reconciled(reconciling_server, "job-1")
     assert reconciling_server.control.reconciler.errors == 0

@@ -49,7 +49,7 @@ def test_a_server_can_start_right_after_the_one_before(settings: ServerSettings)
             assert answer_once(listener).startswith(b"HTTP/1.1 404")
 
 
-def open_to_jobs(port: int) -> set[str]:
+def hosts_others_can_bind(port: int) -> set[str]:
     """Return the addresses at which another user can listen."""
     taken = set()
     with ExitStack() as stack:
@@ -63,7 +63,7 @@ def open_to_jobs(port: int) -> set[str]:
 
 
 @contextmanager
-def starting(settings: ServerSettings) -> Iterator[socket.socket]:
+def starting_server(settings: ServerSettings) -> Iterator[socket.socket]:
     with _reserve_port(settings) as listener, guard_port(listener) as guards:
         embedded_cluster.EmbeddedCluster(settings.state_dir, port_guards=guards).open()
         yield listener
@@ -79,17 +79,17 @@ def test_the_port_is_closed_to_jobs_until_their_cluster_ends(settings: ServerSet
         answer_once(older_release)
     try:
         for _ in range(2):
-            with starting(settings) as listener:
-                assert open_to_jobs(settings.port) == set()
+            with starting_server(settings) as listener:
+                assert hosts_others_can_bind(settings.port) == set()
                 assert answer_once(listener).startswith(b"HTTP/1.1 404")
-            assert open_to_jobs(settings.port) == set()
+            assert hosts_others_can_bind(settings.port) == set()
         wait_for("one holder", lambda: len(cluster_record.list_guard_holders(cluster)) == 1, 5)
         with pytest.raises(ConnectionRefusedError):
             socket.create_connection((settings.host, settings.port))
         assert doctor._check_port(settings).endswith("is free")
     finally:
         embedded_cluster.stop_cluster(settings.state_dir)
-    wait_for("the port is free", lambda: settings.host in open_to_jobs(settings.port), 5)
+    wait_for("the port is free", lambda: settings.host in hosts_others_can_bind(settings.port), 5)
 
 
 @needs_root
@@ -97,7 +97,7 @@ def test_a_guard_holds_even_if_the_machine_lacks_its_address(settings: ServerSet
     """A job that listens at :: would keep the server from starting again."""
     with socket.socket(socket.AF_INET6) as guard:
         _bind_guard(guard, ("2001:db8::1", settings.port))
-        assert "::" not in open_to_jobs(settings.port)
+        assert "::" not in hosts_others_can_bind(settings.port)
 
 
 @needs_root

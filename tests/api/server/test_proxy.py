@@ -16,7 +16,7 @@ from orchestrator.nodes.rules.plan import NodePlanInput, plan_nodes
 from orchestrator.settings import load_server_settings
 from tests.api.conftest import TOKEN, NoCluster, Running, serving
 from tests.api.identity_provider import identity_provider
-from tests.api.pages.histories import trained
+from tests.api.pages.histories import store_trained_job
 from tests.orchestrator import make
 from tests.proxy import PATH, needs_nginx, nginx
 
@@ -43,7 +43,9 @@ def visitor(proxy_with_path: str) -> Iterator[httpx.Client]:
         yield client
 
 
-def test_the_guide_s_proxy(trusted_proxy: None, server: Running, proxy: str, caplog: pytest.LogCaptureFixture) -> None:
+def test_the_proxy_passes_large_bodies_live_logs_and_the_clients_address(
+    trusted_proxy: None, server: Running, proxy: str, caplog: pytest.LogCaptureFixture
+) -> None:
     context = ssl.create_default_context()
     client = Client(proxy, TOKEN)
     job = client.submit(server.spec(command=["true", "x" * 100_000]))["id"]
@@ -63,8 +65,8 @@ def test_the_guide_s_proxy(trusted_proxy: None, server: Running, proxy: str, cap
     assert "from 127.0.0.3" in caplog.text
 
 
-def test_no_link_leaves_the_path(server: Running, visitor: httpx.Client) -> None:
-    trained(server, 1, 2)
+def test_every_link_keeps_the_proxys_path_prefix(server: Running, visitor: httpx.Client) -> None:
+    store_trained_job(server, 1, 2)
     server.control.store.nodes.save(plan_nodes(NodePlanInput({}, [make.node("a", gpus=2)]), make.NOW), None)
     found, waiting = set(), [f"{PATH}/"]
     while waiting:
@@ -85,7 +87,7 @@ def test_the_session_cookie_goes_only_to_the_path(visitor: httpx.Client) -> None
     assert [cookie.path for cookie in visitor.cookies.jar] == [PATH]
 
 
-def test_single_sign_on_below_the_path(tmp_path: Path, upgraded: Path) -> None:
+def test_single_sign_on_works_below_a_path_prefix(tmp_path: Path, upgraded: Path) -> None:
     with identity_provider() as issuer:
         provider = OidcProvider(load_server_settings(tmp_path, oidc_issuer=issuer, oidc_client_id="keepstep", oidc_client_secret="secret"))
         with serving(tmp_path, upgraded, NoCluster(), provider) as server, nginx(server.state_dir, server.port, PATH) as address:

@@ -38,7 +38,7 @@ def data(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path / "my data"
 
 
-def on_a_node(server: Running, job_id: str, node_name: str = "node") -> dict[str, bytes]:
+def read_input_on_node(server: Running, job_id: str, node_name: str = "node") -> dict[str, bytes]:
     job = server.control.store.job(job_id)
     assert job is not None
     node, attempt = Node(server.state_dir / node_name), Attempt(job_id, 1, AttemptState.PLANNED, (NodePlace(0, "n"),), 1, 0, 0, 0.0)
@@ -50,7 +50,7 @@ def on_a_node(server: Running, job_id: str, node_name: str = "node") -> dict[str
     return {str(file.relative_to(top)): file.read_bytes() for file in top.rglob("*") if file.is_file()}
 
 
-def end(server: Running, job_id: str) -> None:
+def end_job(server: Running, job_id: str) -> None:
     with server.control.store._engine.begin() as connection:
         connection.execute(update(JOBS).where(JOBS.c.id == job_id).values(state="SUCCEEDED", ended_at=time.time()))
 
@@ -63,14 +63,14 @@ def refusal(server: Running, source: Any) -> str:
 
 def test_an_upload_of_0_3_reaches_a_job_by_its_path(server: Running, data: Path) -> None:
     upload = write_upload(server.state_dir / "storage", FILES)
-    assert on_a_node(server, server.submit(inputs={"data": str(upload)})["id"]) == FILES
+    assert read_input_on_node(server, server.submit(inputs={"data": str(upload)})["id"]) == FILES
 
 
 def test_a_damaged_upload_is_refused_on_the_node(server: Running, data: Path) -> None:
     upload = write_upload(server.state_dir / "storage", {"a": b"x"})
     next((upload / "parts").iterdir()).write_bytes(b"y")
     with pytest.raises(UnusableJob, match="is damaged at 'a'"):
-        on_a_node(server, server.submit(inputs={"data": str(upload)})["id"])
+        read_input_on_node(server, server.submit(inputs={"data": str(upload)})["id"])
 
 
 @pytest.mark.slow
@@ -94,7 +94,7 @@ def test_a_bad_input_is_refused_at_submit(server: Running, s3_url: str) -> None:
 
 
 def test_an_output_keeps_its_job_while_an_active_job_needs_it(server: Running, data: Path) -> None:
-    end(server, source := server.submit(name="pretrain", checkpoint={"storage": str(data.parent / "own")})["id"])
+    end_job(server, source := server.submit(name="pretrain", checkpoint={"storage": str(data.parent / "own")})["id"])
     shutil.copytree(data / "deep", (outputs := data.parent / "own" / source / "outputs") / "model")
     wanted = {"job": "pretrain", "output": "model"}
     assert "has stored no output 'model'" in refusal(server, wanted)
@@ -102,9 +102,9 @@ def test_an_output_keeps_its_job_while_an_active_job_needs_it(server: Running, d
     os.utime(outputs / "model/large", (1, 1))
     job = server.submit(inputs={"data": wanted})
     assert job["spec"]["inputs"]["data"]["job"] == source
-    assert on_a_node(server, job["id"]) == {"large": FILES["deep/large"]}
+    assert read_input_on_node(server, job["id"]) == {"large": FILES["deep/large"]}
     assert server.http.delete(f"/api/v1/jobs/{source}").json()["code"] == "input_in_use"
-    end(server, job["id"])
+    end_job(server, job["id"])
     Client().delete(source)
     with pytest.raises(ApiError, match=r"inputs\.data: no job has"):
         Client().retry(job["id"])

@@ -137,7 +137,7 @@ def test_the_idempotency_fingerprint_ignores_default_values() -> None:
     assert {fingerprint_spec(JobSpec.model_validate(body)) for body in (chosen, written_out)} == {expected}
 
 
-def test_same_key_and_body_is_the_same_job(server: Running) -> None:
+def test_the_same_idempotency_key_and_spec_return_the_same_job(server: Running) -> None:
     headers = {"Idempotency-Key": "k1"}
     first = server.http.post("/api/v1/jobs", json=server.spec(), headers=headers)
     # Another spelling of the same spec: defaults written out, other order.
@@ -152,7 +152,7 @@ def test_same_key_and_body_is_the_same_job(server: Running) -> None:
 
 
 @pytest.mark.slow
-def test_twenty_at_once_with_one_key_make_one_job(server: Running) -> None:
+def test_concurrent_submits_with_one_idempotency_key_create_one_job(server: Running) -> None:
     def post(_: int) -> httpx.Response:
         return httpx.post(
             f"{server.address}/api/v1/jobs", json=server.spec(), headers={**server.http.headers, "Idempotency-Key": "same"}, timeout=60
@@ -187,7 +187,7 @@ def test_missing_things_and_outages_have_their_codes(server: Running) -> None:
     assert server.http.put("/api/v1/jobs").json()["code"] == "method_not_allowed"
 
 
-def test_storage_must_be_possible(server: Running, tmp_path: Path) -> None:
+def test_unusable_checkpoint_storage_is_refused(server: Running, tmp_path: Path) -> None:
     (tmp_path / "file").touch()
     cases = {f"{tmp_path}/file/below": "is a file", "foo://bucket/x": "not known", "abfs://bucket/x": "adlfs"}
     for storage, says in cases.items():

@@ -14,7 +14,7 @@ from tests.api.job_logs import Logs
 from workers.logs.parts import RECORD
 
 
-def second(number: int) -> str:
+def timestamp(number: int) -> str:
     return f"1970-01-01T00:00:{number:02d}.000Z"
 
 
@@ -37,9 +37,9 @@ def test_a_line_has_the_time_of_its_end(server: Running) -> None:
     logs.write(b"ree\n", rank=1, at=4)
     logs.write(b"\r99%\nunfinished", at=5)
     lines = [(1, 0, "one"), (2, 1, "two"), (4, 1, "three"), (5, 0, "99%"), (5, 0, "unfinished")]
-    assert logs.read(timestamps=True) == "".join(f"{second(at)} [rank {rank}] {text}\n" for at, rank, text in lines)
+    assert logs.read(timestamps=True) == "".join(f"{timestamp(at)} [rank {rank}] {text}\n" for at, rank, text in lines)
     assert logs.read() == "".join(f"[rank {rank}] {text}\n" for _, rank, text in lines)
-    assert logs.read(rank=1, timestamps=True) == f"{second(2)} two\n{second(4)} three\n"
+    assert logs.read(rank=1, timestamps=True) == f"{timestamp(2)} two\n{timestamp(4)} three\n"
     assert logs.read(rank=0) == "one\n99%\nunfinished"
 
 
@@ -72,7 +72,7 @@ def test_time_order_holds_over_blocks_parts_and_broken_connections(server: Runni
         if number == 30:
             rotate(path)
         logs.write(text.encode()[4:], rank, at=number)
-        written.append({"attempt": 1, "generation": 0, "rank": rank, "at": second(number), "text": text})
+        written.append({"attempt": 1, "generation": 0, "rank": rank, "at": timestamp(number), "text": text})
     logs.end()
     events = [event for event in logs.follow() if event.kind == "log"]
     assert [event.data for event in events] == written

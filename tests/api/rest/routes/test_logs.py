@@ -44,7 +44,7 @@ def test_binary_bytes_are_shown_and_nothing_behind_them_is_lost(server: Running)
     assert logs.folder.joinpath("a1/g0/rank-0.log").read_bytes().startswith(noise)
 
 
-def test_emoji_on_every_border_is_whole(server: Running) -> None:
+def test_splitting_a_long_line_never_cuts_a_character(server: Running) -> None:
     for shift in range(4):
         logs = Logs(server)
         line = "x" * shift + EMOJI * (LONGEST_LINE // 2)
@@ -110,7 +110,7 @@ def test_a_progress_bar_is_one_short_line(server: Running) -> None:
     assert b"30000/60000" in logs.folder.joinpath("a1/g0/rank-0.log").read_bytes(), "stored as it was written"
 
 
-def test_tail_and_whole_over_rotated_parts(server: Running) -> None:
+def test_a_log_and_its_tail_are_read_across_rotated_files(server: Running) -> None:
     logs = Logs(server)
     path = logs.write(b"1\n2\nhalf ")
     path.rename(path.with_suffix(".log.2"))
@@ -138,6 +138,7 @@ def test_a_follower_gets_every_line_over_a_rotation_and_a_restart(server: Runnin
 
 
 def test_output_lost_to_rotation_is_marked(server: Running) -> None:
+    """The follower resumes from a position in a log file that no longer exists."""
     logs = Logs(server)
     logs.write(b"still here\n")
     logs.end()
@@ -145,7 +146,7 @@ def test_output_lost_to_rotation_is_marked(server: Running) -> None:
     assert [event.data["text"] for event in events if event.kind == "log"] == [SKIPPED_NOTE, "still here\n"]
 
 
-class Hanging(MemoryFileSystem):
+class HangingStorage(MemoryFileSystem):
     """Storage that hangs until the test releases it."""
 
     asked, free = threading.Event(), threading.Event()
@@ -161,22 +162,22 @@ class Hanging(MemoryFileSystem):
 @pytest.mark.slow
 def test_hanging_storage_blocks_only_its_own_logs(server: Running, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(threads, "ANSWER_S", 1.0)
-    fsspec.register_implementation("hanging", Hanging, clobber=True)
+    fsspec.register_implementation("hanging", HangingStorage, clobber=True)
     path = f"/api/v1/jobs/{server.submit(checkpoint={'storage': 'hanging://x'})['id']}"
     elsewhere = Logs(server)
     elsewhere.write(b"1\n")
     try:
         with ThreadPoolExecutor(12) as pool:
             asked = [pool.submit(server.http.get, f"{path}/logs") for _ in range(12)]
-            assert Hanging.asked.wait(20)
+            assert HangingStorage.asked.wait(20)
             for other in (f"{path}/events", path, "/metrics"):
                 assert server.http.get(other, timeout=10).status_code == 200
             answers = [each.result() for each in asked]
             assert elsewhere.read(rank=0) == "1\n"
             assert server.http.get(f"{path}/logs").status_code == 503
-            assert len(Hanging.held) <= threads.LANE_THREADS
+            assert len(HangingStorage.held) <= threads.LANE_THREADS
     finally:
-        Hanging.free.set()
+        HangingStorage.free.set()
     assert {(answer.status_code, answer.json()["detail"]) for answer in answers} == {(503, "storage: no answer within 1 s; try again")}
 
 
@@ -195,7 +196,7 @@ def test_an_unknown_rank_or_generation_is_not_found(server: Running) -> None:
     assert server.http.get(path, params={"generation": 10}).json()["code"] == "generation_not_found"
 
 
-def test_the_preparation_comes_instead_of_the_ranks(server: Running) -> None:
+def test_the_preparation_log_has_no_output_of_ranks(server: Running) -> None:
     logs = Logs(server)
     logs.write(b"of a rank\n")
     (folder := logs.folder.with_name("preparation")).mkdir()

@@ -12,7 +12,7 @@ from keepstep import Client
 from keepstep.client import ApiError
 from orchestrator.nodes.rules.plan import NodePlanInput, plan_nodes
 from orchestrator.notifications.service import NotificationDispatcher, TargetService
-from tests.api.awkward_texts import EVIL, PROSE, control_characters
+from tests.api.awkward_texts import LONG_MESSAGE, TERMINAL_ATTACK, control_characters
 from tests.api.cli.calls import in_terminal, keepstep
 from tests.api.conftest import Running
 from tests.api.monitoring import Receiver, scrape
@@ -28,7 +28,7 @@ def cluster() -> SimCluster:
     return SimCluster(SimClock(), Dice(1, faults=False), nodes=2)
 
 
-def sicken(server: Running, cluster: SimCluster, **texts: str) -> None:
+def report_node0_fault(server: Running, cluster: SimCluster, **texts: str) -> None:
     store, reports = server.control.store.nodes, {"node0": HealthReport((replace(fault(), **texts),), "", 0)}
     store.save(plan_nodes(NodePlanInput(store.records(), cluster.nodes(), reports=reports), server.control.clock.now()), None)
 
@@ -58,7 +58,7 @@ def test_a_job_waits_for_a_cordon_and_says_so(server: Running) -> None:
 
 @pytest.mark.slow
 def test_an_action_on_a_node_needs_a_reason_and_a_fitting_state(server: Running, cluster: SimCluster) -> None:
-    sicken(server, cluster)
+    report_node0_fault(server, cluster)
     cluster.down.add("node1")
     server.control.reconciler.once()
     no_reason = [{}, {"reason": " "}, {"reason": "x" * 501}, {"reason": "a\x1bb"}]
@@ -77,7 +77,7 @@ def test_an_action_on_a_node_needs_a_reason_and_a_fitting_state(server: Running,
 
 
 def test_a_server_without_ray_answers_from_the_database(server: Running, cluster: SimCluster) -> None:
-    sicken(server, cluster)
+    report_node0_fault(server, cluster)
     cluster.silent_until = float("inf")
     Client().cordon("node1", "new fan")
     assert [(node["status"], node["stale"]) for node in Client().nodes()] == [("drained", True), ("cordoned", True)]
@@ -86,13 +86,13 @@ def test_a_server_without_ray_answers_from_the_database(server: Running, cluster
 
 @pytest.mark.parametrize("command", ["node list", "node get node0"])
 def test_a_sick_node_is_explained_in_80_columns(server: Running, cluster: SimCluster, command: str) -> None:
-    sicken(server, cluster, evidence=PROSE)
+    report_node0_fault(server, cluster, evidence=LONG_MESSAGE)
     shown = in_terminal(*command.split())
     assert max(map(len, shown.splitlines())) <= 80
     details = ["drained since ", "checks it under load", "Reboot the node.", "`keepstep node clear node0 -r REASON`"]
     for text in ["node0", "drained", "GPU 0 fell off the bus.", *details]:
         assert text in " ".join(shown.split())
-    sicken(server, cluster, message=EVIL, remedy=EVIL, evidence=EVIL, type=EVIL)
+    report_node0_fault(server, cluster, message=TERMINAL_ATTACK, remedy=TERMINAL_ATTACK, evidence=TERMINAL_ATTACK, type=TERMINAL_ATTACK)
     assert not control_characters(keepstep(*command.split()).stdout)
     assert json.loads(keepstep(*command.split(), "--json").stdout)
 
@@ -102,7 +102,7 @@ def test_the_webhook_of_the_settings_hears_of_sick_and_lost_nodes(server: Runnin
     control, url = server.control, f"http://127.0.0.1:{receiver.server_port}/hook"
     targets = TargetService(control.store.outbox, control.services.targets._vault, control.clock, url, "https://head/")
     targets.save_setting()
-    sicken(server, cluster)
+    report_node0_fault(server, cluster)
     cluster.down.add("node1")
     control.reconciler.once()
     wait(NotificationDispatcher(control.store.outbox, targets, control.clock).once())
