@@ -16,13 +16,14 @@ from tests.keepstep.warm import Warm
 
 @pytest.fixture
 def shm() -> Iterator[Path]:
+    """A folder in shared memory, for a node's snapshots, status pages and notes."""
     folder = Path(tempfile.mkdtemp(prefix="keepstep-test-", dir="/dev/shm"))
     yield folder
     shutil.rmtree(folder)
 
 
 @pytest.fixture(autouse=True)
-def alone(monkeypatch: pytest.MonkeyPatch) -> None:
+def clean_environment(monkeypatch: pytest.MonkeyPatch) -> None:
     """No launcher's variables leak into a test."""
     for name in list(os.environ):
         if name.startswith("KEEPSTEP_") or name in ("RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE"):
@@ -30,7 +31,7 @@ def alone(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.fixture
-def named_stage(monkeypatch: pytest.MonkeyPatch, alone: None) -> None:
+def named_stage(monkeypatch: pytest.MonkeyPatch, clean_environment: None) -> None:
     """Lets a test resume its training from another line."""
     monkeypatch.setenv("KEEPSTEP_STAGE", "test")
 

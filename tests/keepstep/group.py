@@ -15,15 +15,15 @@ from keepstep.protocol.status_page import StatusPage
 from workers.system.network import ReservedPorts
 
 PROGRAMS = Path(__file__).parent / "programs"
-CLEAN = {key: value for key, value in os.environ.items() if not key.startswith("KEEPSTEP_")}
-QUIET = {"OMP_NUM_THREADS": "1", "TF_CPP_MIN_LOG_LEVEL": "3", "CUDA_VISIBLE_DEVICES": ""}
+CLEAN_ENV = {key: value for key, value in os.environ.items() if not key.startswith("KEEPSTEP_")}
+QUIET_ENV = {"OMP_NUM_THREADS": "1", "TF_CPP_MIN_LOG_LEVEL": "3", "CUDA_VISIBLE_DEVICES": ""}
 
 
-def alone(program: str, *args: str, cwd: Path) -> dict[str, str]:
-    """Run the program without any launcher; its lines by step, see ``lines``."""
+def run_without_launcher(program: str, *args: str, cwd: Path) -> dict[str, str]:
+    """Run the program without any launcher; its lines by step, see ``parse_output``."""
     done = subprocess.run(
         [sys.executable, str(PROGRAMS / program), *args],
-        env=CLEAN | QUIET,
+        env=CLEAN_ENV | QUIET_ENV,
         cwd=cwd,
         capture_output=True,
         text=True,
@@ -31,10 +31,10 @@ def alone(program: str, *args: str, cwd: Path) -> dict[str, str]:
         check=False,
     )
     assert done.returncode == 0, done.stderr
-    return lines(done.stdout)
+    return parse_output(done.stdout)
 
 
-def lines(text: str) -> dict[str, str]:
+def parse_output(text: str) -> dict[str, str]:
     """First word of each line -> the rest: step=7 -> loss=..., weights=... -> random=..."""
     return {line.split()[0]: " ".join(line.split()[1:]) for line in text.splitlines() if "=" in line}
 
@@ -51,7 +51,7 @@ class Group:
 
     def start(self, program: str, *args: str, restore: dict[str, Any] | None = None) -> None:
         self.generation += 1
-        env = CLEAN | QUIET | {"TMPDIR": str(self.shm)} | self.variables
+        env = CLEAN_ENV | QUIET_ENV | {"TMPDIR": str(self.shm)} | self.variables
         peer_variables = find_strategy(env.get("KEEPSTEP_FRAMEWORK", "plain"), env.get("KEEPSTEP_STRATEGY")).peer_variables
         if peer_variables:
             master, *ports = self._ports.reserve(self.generation, "127.0.0.1", self.world_size + 1)
@@ -91,7 +91,7 @@ class Group:
         for process, code in zip(self.processes, expected, strict=True):
             out, err = process.communicate(timeout=400)
             assert process.returncode == code, f"{process.returncode} instead of {code}: {err[-3000:]}"
-            outputs.append(lines(out))
+            outputs.append(parse_output(out))
         return outputs
 
     def end(self) -> None:

@@ -17,6 +17,7 @@ from workers.checkpoint.writer import commit_checkpoint, write_share
 
 
 def plain_run(shm: Path | None, **variables: str) -> Run:
+    """Return a run without a framework that takes a snapshot after each step. With ``shm`` None, it runs outside of a job."""
     if shm is not None:
         StatusPage.create(shm / "board-0", 0, 0)
         variables = {"KEEPSTEP_SHM": str(shm), "KEEPSTEP_SNAPSHOT_EVERY": "1"} | variables
@@ -33,6 +34,7 @@ def newest_step(shm: Path) -> int:
 
 
 def note_texts(shm: Path, reason: str) -> str:
+    """Return the texts of the events that ranks have left for the agent with this reason."""
     return "\n".join(text for _, kind, text in read_notes(shm, ()).values() if kind == reason)
 
 

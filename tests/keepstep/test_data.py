@@ -14,7 +14,7 @@ from keepstep.run.errors import is_crash
 from keepstep.state.tree import StateError
 
 
-def epoch(length: int, batch: int, ranks: int, number: int = 0, **kw: Any) -> list[list[list[int]]]:
+def epoch_samples(length: int, batch: int, ranks: int, number: int = 0, **kw: Any) -> list[list[list[int]]]:
     """Sample numbers by step and rank."""
     parts = []
     for rank in range(ranks):
@@ -28,22 +28,22 @@ def epoch(length: int, batch: int, ranks: int, number: int = 0, **kw: Any) -> li
 
 @pytest.mark.parametrize(("length", "batch"), [(20, 4), (23, 4), (9, 9), (5, 5)])
 @pytest.mark.parametrize("ranks", [1, 2, 3])
-def test_every_sample_once(length: int, batch: int, ranks: int) -> None:
-    seen = sorted(sample for step in epoch(length, batch, ranks) for part in step for sample in part)
+def test_an_epoch_has_each_sample_once_unless_its_last_batch_is_too_small_for_the_ranks(length: int, batch: int, ranks: int) -> None:
+    seen = sorted(sample for step in epoch_samples(length, batch, ranks) for part in step for sample in part)
     left_out = length % batch if length % batch < ranks else 0
     assert len(seen) == len(set(seen)) == length - left_out
 
 
 def test_a_step_has_the_same_samples_for_any_number_of_ranks() -> None:
-    merged = [[[sample for part in step for sample in part] for step in epoch(24, 6, ranks, number=2)] for ranks in (1, 2, 3)]
+    merged = [[[sample for part in step for sample in part] for step in epoch_samples(24, 6, ranks, number=2)] for ranks in (1, 2, 3)]
     assert merged[0] == merged[1] == merged[2]
 
 
 def test_epochs_and_seeds_differ() -> None:
-    assert epoch(20, 20, 1) != epoch(20, 20, 1, number=1)
-    assert epoch(20, 20, 1, shuffle=False)[0][0] == list(range(20))
+    assert epoch_samples(20, 20, 1) != epoch_samples(20, 20, 1, number=1)
+    assert epoch_samples(20, 20, 1, shuffle=False)[0][0] == list(range(20))
     other = Batches(20, 20, seed=8, rank=0, world_size=1)
-    assert [next(iter(other)).tolist()] != epoch(20, 20, 1)[0]
+    assert [next(iter(other)).tolist()] != epoch_samples(20, 20, 1)[0]
 
 
 @pytest.mark.parametrize("stop", [0, 3, 5, 11])

@@ -27,7 +27,7 @@ from keepstep.protocol.messages import (
     encode_message,
 )
 from keepstep.protocol.status_page import StatusPage
-from tests.keepstep.group import CLEAN, PROGRAMS, QUIET, lines
+from tests.keepstep.group import CLEAN_ENV, PROGRAMS, QUIET_ENV, parse_output
 from workers.preparation.runtime import NODE_RUNTIME
 from workers.system.network import ReservedPorts
 
@@ -46,7 +46,7 @@ class Warm:
         config.write_bytes(encode_message(LauncherConfig(framework, command, str(home), str(home))))
         arguments = NODE_RUNTIME.command(*launcher_arguments(theirs.fileno(), config))
         self.tmp = tempfile.TemporaryDirectory(prefix="keepstep-test-")  # a short path, for sockets
-        env = CLEAN | QUIET | {"TMPDIR": self.tmp.name} | variables
+        env = CLEAN_ENV | QUIET_ENV | {"TMPDIR": self.tmp.name} | variables
         self.process = subprocess.Popen(arguments, pass_fds=[theirs.fileno()], cwd=home, env=env, start_new_session=True)
         theirs.close()
         assert decode_message(self.link.recv(MESSAGE_BYTES), Ready).problem is None
@@ -84,7 +84,7 @@ class Warm:
                     self.link.send(encode_message(Kill(self.generation)))
         texts = [self.text(rank) for rank in range(world_size)]
         assert [codes[rank] for rank in range(world_size)] == list(expected), "\n".join(text[-3000:] for text in texts)
-        return [lines(text) for text in texts]
+        return [parse_output(text) for text in texts]
 
     def alone(self, command: str, cwd: Path, **variables: str) -> dict[str, str]:
         """Run ``command`` outside of a job, and return its lines. It must succeed."""

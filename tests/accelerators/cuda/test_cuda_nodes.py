@@ -8,7 +8,7 @@ import pytest
 
 from tests.accelerators.devices import PROGRAMS
 from tests.cluster.conftest import Server
-from tests.keepstep.group import lines
+from tests.keepstep.group import parse_output
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
@@ -17,7 +17,7 @@ def seen_by_ranks(server: Server, **resources: int) -> list[tuple[str, str]]:
     """Run a job, and return each rank's device and visible GPUs."""
     job = server.submit({"train.py": (PROGRAMS / "show_device.py").read_text()}, resources=resources)
     assert (job.wait(120)["state"], job.items("incidents")) == ("SUCCEEDED", []), job.log(0)
-    ranks = [lines(job.log(rank)) for rank in range(job.get()["world_size"])]
+    ranks = [parse_output(job.log(rank)) for rank in range(job.get()["world_size"])]
     return [(rank["device="], rank["visible="]) for rank in ranks]
 
 

@@ -9,36 +9,36 @@ import pytest
 from keepstep.client import BadInput
 from keepstep.client.submission.sweeps import expand_sweep
 
-X = {"parameters": {"X": [1, 2]}}
+TWO_JOB_SWEEP = {"parameters": {"X": [1, 2]}}
 
 
-def draw(**sweep: Any) -> list[dict[str, str]]:
+def job_envs(**sweep: Any) -> list[dict[str, str]]:
     return [spec["env"] for spec in expand_sweep({"command": "train", "sweep": sweep})]
 
 
 def test_a_grid_has_every_combination() -> None:
-    found = draw(parameters={"A": [1e-4, True], "B": {"range": [3, 4]}})
+    found = job_envs(parameters={"A": [1e-4, True], "B": {"range": [3, 4]}})
     assert [" ".join(each.values()) for each in found] == ["0.0001 3", "0.0001 4", "true 3", "true 4"]
 
 
 def test_random_values_follow_from_the_seed_and_never_change() -> None:
     parameters = {"LR": {"log_uniform": ["1e-5", 1e-1]}, "B": [32, 64]}
-    found = draw(parameters=parameters, count=400)
-    assert found[:2] == draw(parameters=parameters, count=2) != draw(parameters=parameters, count=2, seed=1)
+    found = job_envs(parameters=parameters, count=400)
+    assert found[:2] == job_envs(parameters=parameters, count=2) != job_envs(parameters=parameters, count=2, seed=1)
     assert 160 < sum(float(each["LR"]) < 1e-3 for each in found) < 240
     assert found[0] == {"LR": "5.3756e-05", "B": "32"}  # as in 0.3
 
 
 def test_a_sample_of_a_grid_has_no_job_twice() -> None:
-    assert len({tuple(each.values()) for each in draw(parameters={"A": {"range": [1, 5]}, "B": [1, 2]}, count=9)}) == 9
+    assert len({tuple(each.values()) for each in job_envs(parameters={"A": {"range": [1, 5]}, "B": [1, 2]}, count=9)}) == 9
 
 
 def test_the_jobs_divide_the_cost_limit() -> None:
-    assert [spec["max_cost"] for spec in expand_sweep({"max_cost": 5, "sweep": X})] == [2.5, 2.5]
+    assert [spec["max_cost"] for spec in expand_sweep({"max_cost": 5, "sweep": TWO_JOB_SWEEP})] == [2.5, 2.5]
 
 
 def test_a_dollar_sign_in_a_value_stays_literal() -> None:
-    assert draw(parameters={"A": ["$HOME"]}) == [{"A": "$$HOME"}]
+    assert job_envs(parameters={"A": ["$HOME"]}) == [{"A": "$$HOME"}]
 
 
 @pytest.mark.parametrize(
@@ -67,14 +67,14 @@ def test_values_fill_the_command_where_no_shell_expands_them(command: Any, expec
         ({"parameters": {"X": 3}}, "sweep.parameters.X", "must be a list of values"),
         ({"parameters": {"X": []}}, "sweep.parameters.X", "at least one value"),
         ({"parameters": {"X": {"range": [0, 1e15]}}}, "sweep.parameters", "more than 10000 combinations"),
-        (X | {"count": 3}, "sweep.count", "more than the 2 combinations"),
-        (X | {"count": 0}, "sweep.count", "from 1 to 10000"),
-        (X | {"max_parallel": "2"}, "sweep.max_parallel", "from 1 to 10000"),
-        (X | {"parallel": 2}, "sweep.parallel", "unknown field"),
-        (X | {"halving": {"min_steps": 1}}, "sweep.halving", "Optuna"),
-        (X | {"metric": "loss"}, "sweep.metric", "{name, goal}"),
-        (X | {"metric": {"name": "val_acc"}}, "sweep.metric.goal", "use maximize"),
-        (X | {"metric": {"name": "loss", "goal": "min"}}, "sweep.metric.goal", "minimize or maximize"),
+        (TWO_JOB_SWEEP | {"count": 3}, "sweep.count", "more than the 2 combinations"),
+        (TWO_JOB_SWEEP | {"count": 0}, "sweep.count", "from 1 to 10000"),
+        (TWO_JOB_SWEEP | {"max_parallel": "2"}, "sweep.max_parallel", "from 1 to 10000"),
+        (TWO_JOB_SWEEP | {"parallel": 2}, "sweep.parallel", "unknown field"),
+        (TWO_JOB_SWEEP | {"halving": {"min_steps": 1}}, "sweep.halving", "Optuna"),
+        (TWO_JOB_SWEEP | {"metric": "loss"}, "sweep.metric", "{name, goal}"),
+        (TWO_JOB_SWEEP | {"metric": {"name": "val_acc"}}, "sweep.metric.goal", "use maximize"),
+        (TWO_JOB_SWEEP | {"metric": {"name": "loss", "goal": "min"}}, "sweep.metric.goal", "minimize or maximize"),
     ],
 )
 def test_a_bad_section_names_its_field(sweep: Any, field: str, words: str) -> None:

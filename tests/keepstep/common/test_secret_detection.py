@@ -23,11 +23,11 @@ from tests.machine_speed import limit_cpu_time
         ("x://u:" + "p" * 1001 + "@", False),
     ],
 )
-def test_passwords_in_urls(text: str, expected: bool) -> None:
+def test_a_password_or_a_key_in_a_url_is_a_secret(text: str, expected: bool) -> None:
     assert has_url_secret(text) == expected
 
 
-def test_names_count_too() -> None:
+def test_a_variable_is_a_secret_by_its_name_or_by_its_value() -> None:
     assert find_secrets({"API_TOKEN": "x", "LR": "0.1", "DB": "x://u:p@h"}) == ["API_TOKEN", "DB"]
 
 

@@ -12,6 +12,7 @@ from keepstep.protocol.status_page import StatusPage
 
 
 def test_each_second_counts_once() -> None:
+    """``finish_step`` returns totals in the order of the fields of ``StepTimes``. The first step does not count."""
     passed: list[float] = []
     watch = StepStopwatch(lambda: sum(passed))
     load = watch.timed(DATA_WAIT, watch.timed(DATA_WAIT, passed.append))

@@ -18,7 +18,7 @@ from keepstep.data import Batches
 from keepstep.protocol.notes import read_notes
 from tests.keepstep.local_runs import newest_step, plain_run, resumed_run
 
-COOLS = """
+ANNEALING_SCRIPT = """
 import numpy as np
 from keepstep.data import Batches
 
@@ -55,7 +55,7 @@ def execute(script: Path, run: Any, last: int = 0, name: str = "__main__") -> No
 @pytest.mark.parametrize("batches", ["rows", "(next(endless) for _ in range(job.steps % 4, 4))"])
 def test_work_between_epochs_is_repeated(shm: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str], batches: str) -> None:
     script = tmp_path / "train.py"
-    script.write_text(COOLS.format(batches=batches))
+    script.write_text(ANNEALING_SCRIPT.format(batches=batches))
     execute(script, plain_run(shm), last=4)
     execute(script, resumed_run(shm, newest_step(shm)))
     assert float(capsys.readouterr().out) == 28 * (9 + 3 + 1)

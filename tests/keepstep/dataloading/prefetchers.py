@@ -13,11 +13,11 @@ def moved(batch: Any) -> Any:
     return batch.double()
 
 
-def threaded(batches: Any) -> Iterator[Any]:
+def prefetch_in_thread(batches: Any) -> Iterator[Any]:
     return prefetch(map(moved, batches), 3)
 
 
-def delayed(batches: Any) -> Iterator[Any]:
+def prefetch_one_ahead(batches: Any) -> Iterator[Any]:
     current = None
     for batch in batches:
         upcoming = moved(batch)

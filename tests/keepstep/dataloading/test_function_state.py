@@ -10,7 +10,7 @@ import pytest
 from keepstep.dataloading.seek_checks import MAX_BYTES, digest_reachable_state
 
 IMPORTS = "import abc, dataclasses, functools, logging, random, re, sqlite3, numpy, torch\n"
-REMEMBERING = [
+STATEFUL = [
     "s = {'a': [set()]}\ndef g(n): s['a'][0].add(n)\ndef f(n): [g(n) for _ in 'x']",
     "def f(n, seen=[]): seen.append(n)",
     "last = 0.5\ndef f(n): global last; last += n",
@@ -28,18 +28,18 @@ UNREADABLE = [
     "g = (n for n in range(9))\ndef f(n): next(g)",
     f"table = bytes({MAX_BYTES})\ndef f(n): table[n]",
 ]
-FORGETTING = [
+STATELESS = [
     "words, log = re.compile('a'), logging.getLogger('a')\ndef f(n): import json; log.debug(words.findall(json.dumps(n)))",
     "t = torch.ones(3)\ndef f(n): return n and f(n - 1) + t + numpy.ones(1).item()",
     "@dataclasses.dataclass\nclass A(abc.ABC):\n n: int = 1\n @property\n def m(self): return 2\n def f(self, n): self.m\nf = A().f",
 ]
 
 
-@pytest.mark.parametrize("code", [*REMEMBERING, *UNREADABLE, *FORGETTING])
-def test_only_a_function_that_forgets_keeps_its_digest(monkeypatch: pytest.MonkeyPatch, code: str) -> None:
+@pytest.mark.parametrize("code", [*STATEFUL, *UNREADABLE, *STATELESS])
+def test_only_a_stateless_function_keeps_its_digest_after_a_call(monkeypatch: pytest.MonkeyPatch, code: str) -> None:
     monkeypatch.setitem(sys.modules, "script", script := ModuleType("script"))
     exec(IMPORTS + code, vars(script))
     before = digest_reachable_state(script.f)
     assert digest_reachable_state(script.f) == before
     script.f(1)
-    assert (before is None, digest_reachable_state(script.f) != before) == (code in UNREADABLE, code in REMEMBERING)
+    assert (before is None, digest_reachable_state(script.f) != before) == (code in UNREADABLE, code in STATEFUL)

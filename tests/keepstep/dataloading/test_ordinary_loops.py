@@ -13,7 +13,7 @@ from torchdata.stateful_dataloader import StatefulDataLoader
 from keepstep.data import Batches, set_prefetch_depth
 from keepstep.run.api import Run
 from keepstep.snapshot.slots import pinned_steps
-from tests.keepstep.dataloading.prefetchers import delayed, threaded
+from tests.keepstep.dataloading.prefetchers import prefetch_in_thread, prefetch_one_ahead
 from tests.keepstep.local_runs import newest_step, note_texts, plain_run, resumed_run
 
 
@@ -77,10 +77,10 @@ def test_a_last_validation_does_not_cost_the_last_step(shm: Path) -> None:
     assert newest_step(shm) == 6
 
 
-@pytest.mark.parametrize("wrap", [delayed, threaded])
+@pytest.mark.parametrize("wrap", [prefetch_one_ahead, prefetch_in_thread])
 def test_the_end_of_an_epoch_is_found_behind_a_prefetcher(shm: Path, wrap: Any) -> None:
     run, data, saved = plain_run(shm), StatefulDataLoader(torch.arange(28.0), 4, shuffle=True), []
-    set_prefetch_depth(data, 1 if wrap is delayed else 0)
+    set_prefetch_depth(data, 1 if wrap is prefetch_one_ahead else 0)
     run.restore(data=data)
     for _ in range(2):
         for _batch in wrap(data):

@@ -20,7 +20,7 @@ from torchdata.stateful_dataloader.sampler import StatefulDistributedSampler
 from keepstep.data import Batches, prefetch, set_prefetch_depth
 from keepstep.protocol.notes import read_notes
 from keepstep.run.api import Run
-from tests.keepstep.dataloading.prefetchers import delayed, threaded
+from tests.keepstep.dataloading.prefetchers import prefetch_in_thread, prefetch_one_ahead
 from tests.keepstep.frameworks.torch_runs import torch_run
 from tests.keepstep.local_runs import newest_step, plain_run, resumed_run
 
@@ -38,7 +38,7 @@ def epochs(make: Callable[[], Any]) -> Iterator[Any]:
     return itertools.chain.from_iterable(make() for _ in itertools.count())
 
 
-def start(shm: Path, step: int) -> Run:
+def run_from_step(shm: Path, step: int) -> Run:
     return resumed_run(shm, step) if step else plain_run(shm)
 
 
@@ -82,20 +82,22 @@ class Loop:
     "loop",
     [
         pytest.param(Loop(skips_bad_batches=True), id="no prefetcher"),
-        pytest.param(Loop(threaded, wraps_each_epoch=True), id="a thread for each epoch"),
-        pytest.param(Loop(threaded, source="StatefulDataLoader", batches_per_step=3, skips_bad_batches=True), id="a thread"),
-        pytest.param(Loop(delayed, 1, batches_per_step=3), id="the script's prefetcher"),
-        pytest.param(Loop(delayed, 1, "Batches.loader", wraps_each_epoch=True), id="the script's prefetcher on a loader"),
-        pytest.param(Loop(delayed, 1, "StatefulDataLoader with a generator"), id="a loader's generator behind a prefetcher"),
+        pytest.param(Loop(prefetch_in_thread, wraps_each_epoch=True), id="a thread for each epoch"),
+        pytest.param(Loop(prefetch_in_thread, source="StatefulDataLoader", batches_per_step=3, skips_bad_batches=True), id="a thread"),
+        pytest.param(Loop(prefetch_one_ahead, 1, batches_per_step=3), id="the script's prefetcher"),
+        pytest.param(Loop(prefetch_one_ahead, 1, "Batches.loader", wraps_each_epoch=True), id="the script's prefetcher on a loader"),
+        pytest.param(Loop(prefetch_one_ahead, 1, "StatefulDataLoader with a generator"), id="a loader's generator behind a prefetcher"),
         pytest.param(Loop(source="StatefulDataLoader with a generator", wraps_each_epoch=True), id="a loader's generator"),
-        pytest.param(Loop(lambda batches: delayed(threaded(batches)), 1, "StatefulDataLoader", True), id="both prefetchers"),
+        pytest.param(
+            Loop(lambda batches: prefetch_one_ahead(prefetch_in_thread(batches)), 1, "StatefulDataLoader", True), id="both prefetchers"
+        ),
     ],
 )
 def test_no_sample_is_skipped_or_repeated(shm: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, loop: Loop) -> None:
     undisturbed = loop.train(plain_run(tmp_path), STEPS)
     for last in (4, 6, 7, 10, STEPS):
         monkeypatch.setenv("KEEPSTEP_STAGE", "test")  # unless a loop names its stage, each turn counts as another training
-        assert loop.train(start(shm, newest_step(shm)), last).items() <= undisturbed.items(), f"up to step {last}"
+        assert loop.train(run_from_step(shm, newest_step(shm)), last).items() <= undisturbed.items(), f"up to step {last}"
     assert newest_step(shm) > 0
     assert warnings(shm) == ""
 
@@ -112,7 +114,7 @@ def test_a_loop_that_ends_early_ends_the_thread() -> None:
     assert "keepstep-prefetch" not in [thread.name for thread in threading.enumerate()]
 
 
-class Gated(torch.utils.data.Dataset[Any]):
+class GatedDataset(torch.utils.data.Dataset[Any]):
     """Has two samples. After ``free_reads``, it waits until the gate opens."""
 
     def __init__(self, free_reads: int) -> None:
@@ -132,7 +134,7 @@ class Gated(torch.utils.data.Dataset[Any]):
 
 @pytest.mark.parametrize("used", [0, 2], ids=["the first batch", "the first batch of the second pass"])
 def test_a_batch_that_a_thread_is_still_reading_does_not_count_as_used(shm: Path, used: int) -> None:
-    run, data = start(shm, 0), StatefulDataLoader(rows := Gated(used), 1)
+    run, data = run_from_step(shm, 0), StatefulDataLoader(rows := GatedDataset(used), 1)
     run.restore(data=data)
     batches = prefetch(epochs(lambda: data)) if used else prefetch(itertools.chain([None], data))
     list(itertools.islice(batches, used or 1))
@@ -150,9 +152,9 @@ def test_a_batch_that_a_thread_is_still_reading_does_not_count_as_used(shm: Path
 @pytest.mark.parametrize("workers", [0, 1])
 def test_validation_through_a_thread_is_whole_after_a_restart(shm: Path, workers: int) -> None:
     def validate(step: int) -> int:
-        run, held_out = start(shm, step), StatefulDataLoader(ROWS, 4, num_workers=workers)
+        run, held_out = run_from_step(shm, step), StatefulDataLoader(ROWS, 4, num_workers=workers)
         run.restore(held_out=held_out)
-        count = len(list(threaded(held_out)))
+        count = len(list(prefetch_in_thread(held_out)))
         run.step()
         return count
 
@@ -161,7 +163,7 @@ def test_validation_through_a_thread_is_whole_after_a_restart(shm: Path, workers
 
 @pytest.mark.parametrize("length", [6, 10])
 def test_short_last_steps_and_validations_keep_the_position(shm: Path, length: int) -> None:
-    run, data, held_out = start(shm, 0), Batches(length, 1), Batches(99, 1)
+    run, data, held_out = run_from_step(shm, 0), Batches(length, 1), Batches(99, 1)
     run.restore(data=data, held_out=held_out)
     for _ in range(6):
         for number, _batch in enumerate(data, 1):
@@ -174,7 +176,7 @@ def test_short_last_steps_and_validations_keep_the_position(shm: Path, length: i
 
 @pytest.mark.parametrize(("batches", "is_reported"), [(3, True), (99, False)], ids=["training", "validation"])
 def test_a_thread_of_the_script_is_reported(shm: Path, batches: int, is_reported: bool) -> None:
-    run, data = start(shm, 0), Batches(ROWS, 4)
+    run, data = run_from_step(shm, 0), Batches(ROWS, 4)
     run.restore(data=data)
     with ThreadPoolExecutor(1) as pool:
         pool.submit(list, itertools.islice(data, batches)).result()
@@ -184,7 +186,7 @@ def test_a_thread_of_the_script_is_reported(shm: Path, batches: int, is_reported
 
 @pytest.mark.filterwarnings("ignore:.*fork")
 def test_a_reader_in_another_process_is_reported(shm: Path) -> None:
-    run, data = start(shm, 0), Batches(8, 4)
+    run, data = run_from_step(shm, 0), Batches(8, 4)
     run.restore(data=data)
     with contextlib.closing(multiprocessing.get_context("fork").Process(target=list, args=(data,))) as reader:
         reader.start()
@@ -194,7 +196,7 @@ def test_a_reader_in_another_process_is_reported(shm: Path) -> None:
 
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("kind", [torch.utils.data.DistributedSampler, StatefulDistributedSampler])
-@pytest.mark.parametrize("wrap", [iter, threaded])
+@pytest.mark.parametrize("wrap", [iter, prefetch_in_thread])
 def test_a_later_epoch_resumes_in_the_order_that_set_epoch_gave_it(shm: Path, kind: Any, wrap: Wrap) -> None:
     def samples(restored: int | None, last: int) -> list[Any]:
         run, sampler, trained = torch_run(shm, restored), kind(ROWS, num_replicas=1, rank=0), []
@@ -228,6 +230,6 @@ def test_validation_may_share_the_generator_of_training(shm: Path) -> None:
                 run.step()
                 if run.steps == last:
                     return trained
-            list(threaded(held_out))
+            list(prefetch_in_thread(held_out))
 
     assert samples(None, 10) + samples(10, 24) == samples(None, 24)

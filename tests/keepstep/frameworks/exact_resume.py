@@ -23,25 +23,25 @@ def newest_complete_step(shm: Path, ranks: int) -> int:
     return max(set.intersection(*found))
 
 
-def trained(output: dict[str, str]) -> dict[str, str]:
+def training_lines(output: dict[str, str]) -> dict[str, str]:
     return {key: rest for key, rest in output.items() if key.startswith(("step=", "weights="))}
 
 
-def broken_and_uninterrupted(warm: Warm, shm: Path, ranks: int, steps: int, program: str, kills: dict[int, int], **variables: str) -> Any:
+def assert_exact_resume(warm: Warm, shm: Path, ranks: int, steps: int, program: str, kills: dict[int, int], **variables: str) -> Any:
     """Runs with a kill after each step of ``kills``, which says where training then goes on; asserts that all lines are those of the
     uninterrupted run, which are given."""
     command = program.replace("STEPS", str(steps))
-    straight = [trained(output) for output in warm.run(None, ranks, command, [0] * ranks)]
+    straight = [training_lines(output) for output in warm.run(None, ranks, command, [0] * ranks)]
     restore = None
     for kill, resumed in kills.items():
         broken = warm.run(shm, ranks, f"{command} kill:{ranks - 1}:{kill}", [-9] * ranks, restore, **variables)
         for rank in range(ranks):
             assert f"step={kill}" in broken[rank]
-            assert trained(broken[rank]).items() <= straight[rank].items()
+            assert training_lines(broken[rank]).items() <= straight[rank].items()
         assert newest_complete_step(shm, ranks) == resumed
         restore = {"step": resumed, "source": "memory", "staged": None}
     ended = warm.run(shm, ranks, command, [0] * ranks, restore, **variables)
     for rank in range(ranks):
         rest = {key: text for key, text in straight[rank].items() if not key.startswith("step=") or int(key[5:]) > resumed}
-        assert trained(ended[rank]) == rest
+        assert training_lines(ended[rank]) == rest
     return straight

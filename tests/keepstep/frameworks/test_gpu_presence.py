@@ -19,8 +19,8 @@ from workers.policy.diagnosis.verdict import judge_failure
 
 pytestmark = pytest.mark.slow
 
-USE = f"{PROGRAMS}/use_gpus.py"
-NOT_READY = {"DRIVER_ERROR": "802"}
+USE_GPUS = f"{PROGRAMS}/use_gpus.py"
+DRIVER_NOT_READY = {"DRIVER_ERROR": "802"}
 
 
 @pytest.fixture(scope="module")
@@ -39,50 +39,50 @@ def verdict_on(launcher: Warm) -> tuple[str, str]:
 @pytest.mark.parametrize(
     ("variables", "cause", "words"),
     [
-        (NOT_READY, "hardware", "fails with error 802: system not yet initialized. PyTorch sees 0 GPUs"),
+        (DRIVER_NOT_READY, "hardware", "fails with error 802: system not yet initialized. PyTorch sees 0 GPUs"),
         ({"DRIVER_ERROR": "100"}, "hardware", "no CUDA-capable device"),
         ({"DRIVER_GPUS": "1"}, "hardware", "only 1 of 2 GPUs"),
-        (NOT_READY | {"CHOSEN": "5"}, "hardware", "error 802"),
+        (DRIVER_NOT_READY | {"CHOSEN": "5"}, "hardware", "error 802"),
         ({}, "exception", "Install a GPU build of PyTorch"),
         ({"DRIVER_ERROR": "804"}, "exception", "suits the node's driver"),
         ({"CHOSEN": "9"}, "exception", "Check CUDA_VISIBLE_DEVICES"),
         ({"LD_LIBRARY_PATH": ""}, "exception", "only pretends"),
     ],
 )
-def test_who_is_at_fault(
+def test_missing_gpus_count_as_hardware_only_if_the_driver_fails(
     warm: Warm, shm: Path, driver: dict[str, str], how: str, variables: dict[str, str], cause: str, words: str
 ) -> None:
     if not variables.get("LD_LIBRARY_PATH", True) and os.path.exists("/dev/nvidiactl"):
         pytest.skip("this machine has a driver")
-    warm.run(shm, 1, f"{USE} {how}", [1], **GIVEN_TWO | driver | variables)
+    warm.run(shm, 1, f"{USE_GPUS} {how}", [1], **GIVEN_TWO | driver | variables)
     found, line = verdict_on(warm)
     assert (found, words in line) == (cause, True), line
 
 
 def test_a_script_may_hide_all_gpus(warm: Warm, shm: Path, driver: dict[str, str]) -> None:
-    assert warm.run(shm, 1, f"{USE} keepstep", [0], **GIVEN_TWO | driver | NOT_READY, CHOSEN="")[0]["device="] == "cpu"
+    assert warm.run(shm, 1, f"{USE_GPUS} keepstep", [0], **GIVEN_TWO | driver | DRIVER_NOT_READY, CHOSEN="")[0]["device="] == "cpu"
 
 
 def test_tensorflow_does_not_fall_back(warm_tensorflow: Warm, shm: Path, driver: dict[str, str]) -> None:
-    warm_tensorflow.run(shm, 1, f"{USE} keepstep", [1], **GIVEN_TWO | driver | NOT_READY, KEEPSTEP_FRAMEWORK="tensorflow")
+    warm_tensorflow.run(shm, 1, f"{USE_GPUS} keepstep", [1], **GIVEN_TWO | driver | DRIVER_NOT_READY, KEEPSTEP_FRAMEWORK="tensorflow")
     assert verdict_on(warm_tensorflow)[0] == "hardware"
 
 
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("trainer", ["lightning", "transformers"])
 def test_trainers_do_not_fall_back(warm_trainers: Warm, shm: Path, driver: dict[str, str], trainer: str) -> None:
-    warm_trainers.run(shm, 1, f"{USE} {trainer}", [1], **GIVEN_TWO | driver | NOT_READY)
+    warm_trainers.run(shm, 1, f"{USE_GPUS} {trainer}", [1], **GIVEN_TWO | driver | DRIVER_NOT_READY)
     assert verdict_on(warm_trainers)[0] == "hardware"
 
 
 def test_jax_does_not_fall_back(tmp_path: Path, shm: Path, driver: dict[str, str]) -> None:
-    with closing(Warm(tmp_path, framework="jax", JAX_PLATFORMS="", **GIVEN_TWO | driver | NOT_READY)) as launcher:
-        launcher.run(shm, 1, f"{USE} jax", [1])
+    with closing(Warm(tmp_path, framework="jax", JAX_PLATFORMS="", **GIVEN_TWO | driver | DRIVER_NOT_READY)) as launcher:
+        launcher.run(shm, 1, f"{USE_GPUS} jax", [1])
         assert verdict_on(launcher)[0] == "hardware"
-        launcher.run(shm, 1, f"{USE} jax cpu", [0])
+        launcher.run(shm, 1, f"{USE_GPUS} jax cpu", [0])
 
 
-SCRIPT = """
+EACH_RANK_FAILS_DIFFERENTLY = """
 import os, sys
 ECC = "CUDA error: uncorrectable ECC error encountered"
 rank = int(os.environ["KEEPSTEP_RANK"])
@@ -100,7 +100,10 @@ except RuntimeError:
 
 
 def test_an_agent_reports_what_ended_its_ranks(tmp_path: Path, driver: dict[str, str]) -> None:
-    verdicts = [judge_failure([end]) for end in ends_of(SCRIPT, tmp_path, 5, Secrets(values={"TOKEN": "hunter2hunter2"}), env=driver)]
+    verdicts = [
+        judge_failure([end])
+        for end in ends_of(EACH_RANK_FAILS_DIFFERENTLY, tmp_path, 5, Secrets(values={"TOKEN": "hunter2hunter2"}), env=driver)
+    ]
     assert [verdict.cause for verdict in verdicts] == ["hardware", "exception", "hardware", "hardware", "exit_code"]
     assert "only 1 of 2 GPUs" in verdicts[0].evidence
     assert verdicts[2].excerpt.endswith("ECC error encountered ***")

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from keepstep.protocol.notes import read_notes
-from tests.keepstep.group import CLEAN, PROGRAMS, QUIET, Group
+from tests.keepstep.group import CLEAN_ENV, PROGRAMS, QUIET_ENV, Group
 from tests.keepstep.local_runs import assert_verified
 from tests.keepstep.restored import read_snapshot
 from workers.checkpoint.catalog import stage_checkpoint
@@ -20,9 +20,9 @@ from workers.checkpoint.writer import commit_checkpoint, write_share
 pytestmark = pytest.mark.exhaustive
 
 
-def test_state_in_one_process(tmp_path: Path) -> None:
+def test_the_single_process_tests_in_jax_state_pass(tmp_path: Path) -> None:
     command = [sys.executable, "-m", "pytest", "--noconftest", "--tb=short", str(PROGRAMS / "jax_state.py")]
-    subprocess.run(command, cwd=tmp_path, env=CLEAN | QUIET, check=True)
+    subprocess.run(command, cwd=tmp_path, env=CLEAN_ENV | QUIET_ENV, check=True)
 
 
 def test_flax_and_optax_resume_exactly_also_with_other_ranks(shm: Path, tmp_path: Path) -> None:

@@ -11,7 +11,7 @@ import pytest
 from keepstep.data import Batches
 from keepstep.protocol.notes import read_notes
 from tests.keepstep.frameworks.exact_resume import final_weights, newest_complete_step, step_lines
-from tests.keepstep.group import alone
+from tests.keepstep.group import run_without_launcher
 from tests.keepstep.restored import read_snapshot
 from tests.keepstep.warm import Warm
 from workers.checkpoint.catalog import stage_checkpoint
@@ -116,7 +116,7 @@ def test_what_cannot_work_is_explained_before_the_first_step(train: Train, launc
     assert remedy in launcher.text(0)
 
 
-def test_state_in_one_process(launcher: Warm, tmp_path: Path) -> None:
+def test_the_single_process_tests_in_keras_state_pass(launcher: Warm, tmp_path: Path) -> None:
     launcher.alone("keras_state.py", tmp_path, PYTEST_DISABLE_PLUGIN_AUTOLOAD="1")
 
 
@@ -130,4 +130,4 @@ def test_a_fit_continues_inside_the_epoch_of_its_own_data(launcher: Warm, tmp_pa
 
 
 def test_keras_on_another_backend_steps_down(tmp_path: Path) -> None:
-    alone("keras_backend.py", cwd=tmp_path)
+    run_without_launcher("keras_backend.py", cwd=tmp_path)

@@ -18,7 +18,7 @@ pytestmark = pytest.mark.slow
 
 EXAMPLE = Path(__file__).parents[3] / "examples" / "char_lm"
 WORKERS = {"KEEPSTEP_STRATEGY": "multi_worker_mirrored"}
-SMALL, LARGE = (0.0, 0.3), (0.5, 1.0)  # shares of a step
+SHORT_WAIT, LONG_WAIT = (0.0, 0.3), (0.5, 1.0)  # shares of a step
 
 
 @pytest.fixture(scope="module")
@@ -64,7 +64,9 @@ def assert_shares(times: list[StepTimes], *expected: tuple[float, float]) -> Non
         ("fsdp2 loader", 2, 72, 10),
     ],
 )
-def test_facts_of_pytorch(warm: Warm, shm: Path, arguments: str, ranks: int, gradient_bytes: int | None, global_batch: int | None) -> None:
+def test_a_pytorch_trial_logs_its_gradient_size_and_global_batch(
+    warm: Warm, shm: Path, arguments: str, ranks: int, gradient_bytes: int | None, global_batch: int | None
+) -> None:
     trial(warm, shm, ranks, f"torch_measured.py {arguments} nothing", 5)
     facts = read_facts(warm.text(0))
     assert (facts.gradient_bytes, facts.global_batch) == (gradient_bytes, global_batch)
@@ -76,7 +78,7 @@ def test_facts_of_pytorch(warm: Warm, shm: Path, arguments: str, ranks: int, gra
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("wrapper", ["fsdp1", "fsdp2"])
 def test_fsdp_shows_who_waits(warm: Warm, shm: Path, wrapper: str) -> None:
-    assert_shares(trial(warm, shm, 2, f"torch_measured.py {wrapper} loader rank-1", 12), LARGE, SMALL)
+    assert_shares(trial(warm, shm, 2, f"torch_measured.py {wrapper} loader rank-1", 12), LONG_WAIT, SHORT_WAIT)
 
 
 @pytest.mark.exhaustive

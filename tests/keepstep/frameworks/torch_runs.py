@@ -11,6 +11,7 @@ from keepstep.run.api import Run
 
 
 def torch_run(shm: Path, restored: int | None = None) -> Run:
+    """Return a run that takes a snapshot after each step. ``restored``: the step of the snapshot to resume from."""
     StatusPage.create(shm / "board-0", 0, 0)
     variables = {"KEEPSTEP_SHM": str(shm), "KEEPSTEP_SNAPSHOT_EVERY": "1"}
     if restored:

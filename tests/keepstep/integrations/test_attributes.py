@@ -205,7 +205,7 @@ def test_what_cannot_be_saved_is_named(value: Any, words: str) -> None:
     assert words in tracked.warnings["Callback.inner.extra"]
 
 
-def test_a_flag_that_came_with_a_file_starts_over() -> None:
+def test_a_flag_that_was_set_together_with_an_open_file_is_not_saved() -> None:
     tracked = Tracked(callback := Callback(is_set_up=False, file=None, lines=0))
     callback.is_set_up, callback.file, callback.lines = True, io.StringIO(), 1
     assert tracked.snapshot() == {"Callback": {"lines": {"value": 1}}}

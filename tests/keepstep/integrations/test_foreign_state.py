@@ -32,6 +32,7 @@ def folders(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
 
 def started_from(shm: Path, step: int, *allowed: Path) -> Run:
+    """Return a run with another job's state, as with ``start_from``. It may copy files only from the ``allowed`` folders."""
     restore = {"step": step, "source": "memory", "staged": None, "source_folders": list(map(str, allowed))}
     return plain_run(shm, KEEPSTEP_RESTORE=json.dumps(restore))
 
@@ -43,13 +44,13 @@ def save_part(shm: Path, state: Any, folder: Path) -> None:
         run.step()
 
 
-def naming(folder: Path, *names: str) -> dict[str, Any]:
+def state_with_files(folder: Path, *names: str) -> dict[str, Any]:
     return {FILES_KEY: {"location": {"work": str(folder), "saved": ""}, "changed": {f"{folder}/{name}": True for name in names}}}
 
 
 def test_an_imported_checkpoint_copies_no_file(shm: Path, tmp_path: Path) -> None:
     warned: list[str] = []
-    save_part(shm, naming(tmp_path / "private", "key.pt"), tmp_path / "private")
+    save_part(shm, state_with_files(tmp_path / "private", "key.pt"), tmp_path / "private")
     started_from(shm, 1).restore(part=AttributeTracker({}, {}, lambda _, path, text: warned.append(path)))
     assert not os.listdir()
     assert warned == [f"{tmp_path}/private/key.pt"]
@@ -60,7 +61,7 @@ def test_the_checkpoint_of_another_job_copies_only_files_of_that_job(shm: Path, 
     (origin / "link.pt").symlink_to(tmp_path / "private/key.pt")
     (origin / "folder.pt").mkdir()
     (origin / "folder.pt/inner").symlink_to(tmp_path / "private")
-    save_part(shm, naming(origin, "kept.pt", "link.pt", "folder.pt", "../private/key.pt"), origin)
+    save_part(shm, state_with_files(origin, "kept.pt", "link.pt", "folder.pt", "../private/key.pt"), origin)
     started_from(shm, 1, origin).restore(part=AttributeTracker({}, {}, lambda *_: None))
     assert {path.name for path in Path().glob("[!.]*")} == {"kept.pt"}
 
@@ -74,7 +75,7 @@ def test_the_files_of_another_job_leave_an_upload_alone(shm: Path, tmp_path: Pat
 
 def test_a_checkpoint_cannot_replace_the_code_of_a_job(shm: Path, tmp_path: Path) -> None:
     (tmp_path / "origin/train.py").touch()
-    save_part(shm, naming(tmp_path / "origin", "train.py"), tmp_path / "origin")
+    save_part(shm, state_with_files(tmp_path / "origin", "train.py"), tmp_path / "origin")
     with pytest.raises(StateError, match="as a model file"):
         started_from(shm, 1, tmp_path / "origin").restore(part=AttributeTracker({}, {}, lambda *_: None))
 

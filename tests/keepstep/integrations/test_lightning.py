@@ -24,9 +24,9 @@ class Job:
     ranks: int = 1
     name: str = "job"
 
-    def run(self, args: str, after: int = 0, in_job: bool = True) -> list[dict[str, str]]:
-        """``after``: the step of the snapshot to resume from."""
-        restore = {"step": after, "source": "memory", "staged": None} if after else None
+    def run(self, args: str, resume_from: int = 0, in_job: bool = True) -> list[dict[str, str]]:
+        """``resume_from``: the step of the snapshot to resume from."""
+        restore = {"step": resume_from, "source": "memory", "staged": None} if resume_from else None
         variables = {"CWD": str(self.folder), "TORCHELASTIC_RUN_ID": self.name, "KEEPSTEP_FRAMEWORK": "pytorch"}
         variables |= {"KEEPSTEP_JOB_ID": self.name, "KEEPSTEP_CHECKPOINT_DIR": str(self.folder)}
         codes = [-9 if "kill:" in args else 0] * self.ranks
@@ -69,16 +69,16 @@ def job(warm_trainers: Warm, shm: Path, tmp_path: Path) -> Job:
         ("tuner", 1, [2, 6]),
     ],
 )
-def test_kills_before_at_and_after_a_callbacks_switch(job: Job, options: str, ranks: int, kills: list[int | str]) -> None:
+def test_a_fit_resumes_exactly_before_at_and_after_a_callbacks_switch(job: Job, options: str, ranks: int, kills: list[int | str]) -> None:
     job.ranks = ranks
     expected = job.undisturbed(options, in_job=options == "tuner")
-    steps, after = 13 if "swa" in options and "no_norm" not in options else 12, 0
+    steps, resume_from = 13 if "swa" in options and "no_norm" not in options else 12, 0
     for kill in kills:
-        job.run(f"{options} kill:{kill}", after)
-        after = steps if kill == "end" else int(kill)
-    resumed = job.run(options, after)
+        job.run(f"{options} kill:{kill}", resume_from)
+        resume_from = steps if kill == "end" else int(kill)
+    resumed = job.run(options, resume_from)
     assert results(resumed) == expected
-    assert int(resumed[0]["batches="]) <= 15 - after
+    assert int(resumed[0]["batches="]) <= 15 - resume_from
     assert "Protection:" not in job.log
     assert not read_notes(job.shm, ())
 
@@ -87,8 +87,8 @@ def test_kills_before_at_and_after_a_callbacks_switch(job: Job, options: str, ra
 def test_repeated_steps_and_a_restart_that_fails_early_leave_each_row_once(job: Job) -> None:
     expected = job.undisturbed("")
     job.run("kill:6")
-    job.run("kill:start", after=5)
-    assert results(job.run("", after=5)) == expected
+    job.run("kill:start", resume_from=5)
+    assert results(job.run("", resume_from=5)) == expected
 
 
 @exhaustive

@@ -109,7 +109,7 @@ def test_a_training_that_would_differ_keeps_its_size(job: ShrinkingJob, args: st
 
 @exhaustive
 @pytest.mark.parametrize("args", ["transformers ddp stream", "transformers ddp no_snapshots", "lightning ddp sampler"])
-def test_it_does_not_begin_on_fewer_ranks_either(job: ShrinkingJob, args: str) -> None:
+def test_a_training_that_cannot_shrink_refuses_to_start_on_fewer_ranks(job: ShrinkingJob, args: str) -> None:
     job.run(f"{args} samples:24", 1, code=1)
     assert "needs all of the job's nodes" in job.launcher.text(0)
     assert not (job.work / "batches").exists()

@@ -56,5 +56,5 @@ def test_the_arguments_of_a_resume_open_no_new_run() -> None:
         ("t.py pretrain", "t.py finetune", False),
     ],
 )
-def test_what_a_restart_may_change_in_a_command(before: str, after: str, same: bool) -> None:
+def test_a_command_stays_the_same_despite_new_addresses_times_and_resume_options(before: str, after: str, same: bool) -> None:
     assert (stable_words(before.split()) == stable_words(after.split())) is same

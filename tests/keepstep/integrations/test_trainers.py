@@ -17,7 +17,7 @@ from tests.keepstep.warm import Warm
 from workers.checkpoint.catalog import stage_checkpoint
 
 pytestmark = pytest.mark.slow
-both = pytest.mark.parametrize("library", ["lightning", "transformers"])
+both_libraries = pytest.mark.parametrize("library", ["lightning", "transformers"])
 
 
 @dataclass
@@ -30,12 +30,12 @@ class Script:
     source_folders: list[str] | None = None
     min_protection: str = "none"
 
-    def run(self, args: str, ranks: int = 1, after: int = 0, code: int = 0, in_job: bool = True) -> list[dict[str, str]]:
-        """Run from the snapshot of step ``after``, or from scratch."""
-        for folder in () if after else (self.shm,) if "keep_files" in args else (self.shm, self.out):
+    def run(self, args: str, ranks: int = 1, resume_from: int = 0, code: int = 0, in_job: bool = True) -> list[dict[str, str]]:
+        """Run from the snapshot of step ``resume_from``, or from scratch."""
+        for folder in () if resume_from else (self.shm,) if "keep_files" in args else (self.shm, self.out):
             shutil.rmtree(folder)
             folder.mkdir()
-        restore = {"step": after, "source": "memory", "staged": None, "source_folders": self.source_folders} if after else None
+        restore = {"step": resume_from, "source": "memory", "staged": None, "source_folders": self.source_folders} if resume_from else None
         variables = {"OUT": str(self.out), "TORCHELASTIC_RUN_ID": self.job or "test", "KEEPSTEP_FRAMEWORK": self.framework}
         variables |= {"KEEPSTEP_JOB_ID": self.job, "KEEPSTEP_CHECKPOINT_DIR": str(self.out)} if self.job else {}
         variables |= {"OUT": "logs", "CWD": str(self.out)} if "relative" in args else {}
@@ -50,8 +50,8 @@ class Script:
         assert len(step_lines(straight[0])) == kills[-1]
         assert {"val_loss" in line for line in step_lines(straight[0]).values()} == {True, False}
         losses: list[tuple[str, str]] = []
-        for after, kill in zip([0, *kills], kills, strict=False):
-            losses += step_lines(self.run(f"{args} kill:{kill}", ranks, after, -9)[0]).items()
+        for resume_from, kill in zip([0, *kills], kills, strict=False):
+            losses += step_lines(self.run(f"{args} kill:{kill}", ranks, resume_from, -9)[0]).items()
         last = self.run(args, ranks, kills[-1])
         assert [*losses, *step_lines(last[0]).items()] == list(step_lines(straight[0]).items())
         assert results(last) == results(straight)
@@ -68,7 +68,7 @@ def script(warm_trainers: Warm, shm: Path, tmp_path: Path) -> Script:
 
 
 @pytest.mark.exhaustive
-@both
+@both_libraries
 @pytest.mark.parametrize(
     ("options", "ranks", "kills"),
     [
@@ -83,7 +83,7 @@ def script(warm_trainers: Warm, shm: Path, tmp_path: Path) -> Script:
         ("scaler max_steps", 3, [3, 6, 10]),
     ],
 )
-def test_kills_within_an_epoch_at_its_end_and_after_the_last_step(
+def test_a_trainer_resumes_exactly_within_an_epoch_at_its_end_and_after_the_last_step(
     script: Script, library: str, options: str, ranks: int, kills: list[int]
 ) -> None:
     script.assert_exact(f"{library} {options}", ranks, kills)
@@ -91,25 +91,25 @@ def test_kills_within_an_epoch_at_its_end_and_after_the_last_step(
 
 @pytest.mark.exhaustive
 @pytest.mark.parametrize(("library", "kills"), [("lightning", [14, 16]), ("transformers", [14, 24])])
-def test_one_trainer_trains_twice(script: Script, library: str, kills: list[int]) -> None:
+def test_a_trainer_that_trains_twice_resumes_exactly(script: Script, library: str, kills: list[int]) -> None:
     script.assert_exact(f"{library} twice", 1, kills, "but it is gone")  # the second training replaces the best model of the first
 
 
-@both
+@both_libraries
 @pytest.mark.exhaustive
-def test_a_job_that_starts_from_a_checkpoint_of_the_library(script: Script, library: str) -> None:
+def test_a_job_that_starts_from_a_checkpoint_of_the_library_resumes_exactly(script: Script, library: str) -> None:
     args = f"{library} own_resume max_steps"
     script.run(f"{args} kill:6", code=-9)
     straight = script.run(f"{args} keep_files")
     assert 0 < len(step_lines(straight[0])) < 10
     script.run(f"{args} kill:6", code=-9)
     script.run(f"{args} keep_files kill:1", code=-9)
-    assert results(script.run(args, after=1)) == results(straight)
+    assert results(script.run(args, resume_from=1)) == results(straight)
     assert not script.warnings()
 
 
 @pytest.mark.exhaustive
-@both
+@both_libraries
 def test_a_script_without_the_callback_resumes_though_its_own_checkpoint_is_torn(script: Script, library: str) -> None:
     script.framework, args = library, f"{library} own_resume max_steps"
     straight = script.run(args)  # with the script's own callback
@@ -117,7 +117,7 @@ def test_a_script_without_the_callback_resumes_though_its_own_checkpoint_is_torn
     script.run(f"{args} no_line kill:7", code=-9)
     (torn,) = [*script.out.glob("last.ckpt"), *script.out.glob("checkpoint-6/model.safetensors")]
     torn.write_bytes(torn.read_bytes()[:100])
-    assert results(resumed := script.run(f"{args} no_line", after=7)) == results(straight)
+    assert results(resumed := script.run(f"{args} no_line", resume_from=7)) == results(straight)
     assert len(step_lines(resumed[0])) == 3
     assert not script.warnings()
 
@@ -127,7 +127,7 @@ def files(folder: Path) -> dict[Path, bytes]:
 
 
 @pytest.mark.exhaustive
-@both
+@both_libraries
 @pytest.mark.parametrize("options", ["worsens", "improves", "worsens relative"])
 def test_a_retry_exports_the_best_model_and_leaves_the_earlier_job_alone(
     script: Script, library: str, options: str, tmp_path_factory: pytest.TempPathFactory
@@ -137,15 +137,15 @@ def test_a_retry_exports_the_best_model_and_leaves_the_earlier_job_alone(
     replace(script, job="first").run(f"{args} kill:6", code=-9)
     before = files(script.out)
     retry = replace(script, job="second", out=tmp_path_factory.mktemp("retry"))
-    retry.run(f"{args} kill:9", after=6, code=-9)
+    retry.run(f"{args} kill:9", resume_from=6, code=-9)
     assert files(script.out) == before
     shutil.rmtree(script.out)
-    assert results(retry.run(args, after=9)) == results(straight)
+    assert results(retry.run(args, resume_from=9)) == results(straight)
     assert not script.warnings()
 
 
 @pytest.mark.exhaustive
-@both
+@both_libraries
 @pytest.mark.parametrize("start_from", ["job", "path"])
 def test_a_best_model_comes_only_from_the_job_in_start_from(
     script: Script, library: str, start_from: str, tmp_path_factory: pytest.TempPathFactory
@@ -155,51 +155,51 @@ def test_a_best_model_comes_only_from_the_job_in_start_from(
     before = files(script.out)
     second = replace(script, job="second", out=tmp_path_factory.mktemp("second"))
     if start_from == "job":
-        replace(second, source_folders=[str(script.out)]).run(args, after=10)
+        replace(second, source_folders=[str(script.out)]).run(args, resume_from=10)
         assert not script.warnings()
     else:
-        replace(second, source_folders=[]).run(args, after=10, code=1)  # it has no best model to export
+        replace(second, source_folders=[]).run(args, resume_from=10, code=1)  # it has no best model to export
         assert "copies files only from the folder of the job in start_from.job" in script.warnings()
     assert files(script.out) == before
 
 
 @pytest.mark.exhaustive
-@both
+@both_libraries
 def test_a_best_model_that_is_gone_is_named_unless_repeated_steps_replace_it(script: Script, library: str) -> None:
     script.run(f"{library} exports kill:8", code=-9)  # has deleted the best model of step 7
-    script.run(f"{library} exports", after=7)
+    script.run(f"{library} exports", resume_from=7)
     assert not script.warnings()
     script.run(f"{library} exports worsens kill:10", code=-9)
     shutil.rmtree(script.out)
-    script.run(f"{library} exports worsens", after=10, code=1)
+    script.run(f"{library} exports worsens", resume_from=10, code=1)
     assert "was saved before the restart, but it is gone" in script.warnings()
 
 
 @pytest.mark.exhaustive
-@both
+@both_libraries
 def test_changed_settings_win(script: Script, library: str) -> None:
     expected_rate, _ = script.run(f"{library} settings new_settings")[0]["settings="].split()
     script.run(f"{library} settings kill:3", code=-9)
-    rate, patience = replace(script, job="retry").run(f"{library} settings new_settings", after=3)[0]["settings="].split()
+    rate, patience = replace(script, job="retry").run(f"{library} settings new_settings", resume_from=3)[0]["settings="].split()
     assert float(rate) == pytest.approx(float(expected_rate))
     assert ".lr from 0.01 to 0.002" in script.warnings()
     assert "not applied" not in script.warnings()
     assert int(patience) == (100 if library == "lightning" else 50)  # only Lightning has it in a ``state_dict``
 
 
-@both
+@both_libraries
 def test_nan_is_reported_unfiltered(script: Script, library: str) -> None:
     script.run(f"{library} nan kill:3", code=-9)
     assert StatusPage.open(script.shm / "board-0").read().nonfinite_since == 1
 
 
 @pytest.mark.exhaustive
-def test_manual_optimization(script: Script) -> None:
+def test_manual_optimization_resumes_exactly(script: Script) -> None:
     script.assert_exact("lightning manual", 2, [8, 21])
 
 
 @pytest.mark.exhaustive
-@both
+@both_libraries
 @pytest.mark.parametrize("ranks", [1, 2])
 def test_a_stopped_job_continues_to_the_result_of_the_script_alone(script: Script, library: str, ranks: int) -> None:
     alone = script.run(library, ranks, in_job=False)
@@ -212,16 +212,16 @@ def test_a_stopped_job_continues_to_the_result_of_the_script_alone(script: Scrip
 
 
 @pytest.mark.exhaustive
-@both
+@both_libraries
 def test_a_restart_skips_used_batches_and_notices_other_data(script: Script, library: str) -> None:
     script.run(f"{library} unseeded average datamodule kill:11", code=-9)
-    assert script.run(f"{library} unseeded average datamodule", after=11)[0]["loaded="] == "16"  # three batches again, and a new one
+    assert script.run(f"{library} unseeded average datamodule", resume_from=11)[0]["loaded="] == "16"  # three batches again, and a new one
     assert "Batch 6 of epoch 2 differs" in script.warnings()
     for words in ("average of train_loss", "data module's state"):
         assert (words in script.warnings()) == (library == "lightning")
 
 
-@both
+@both_libraries
 @pytest.mark.exhaustive
 def test_another_number_of_ranks_is_refused(script: Script, library: str) -> None:
     script.run(f"{library} kill:3", 2, code=-9)
@@ -232,7 +232,7 @@ def test_another_number_of_ranks_is_refused(script: Script, library: str) -> Non
 
 
 @pytest.mark.exhaustive
-@both
+@both_libraries
 @pytest.mark.parametrize(
     ("option", "ranks", "error"),
     [
@@ -241,6 +241,8 @@ def test_another_number_of_ranks_is_refused(script: Script, library: str) -> Non
         ("elastic", 1, "Remove `elastic`"),
     ],
 )
-def test_refused(script: Script, library: str, option: str, ranks: int, error: str) -> None:
+def test_an_unsupported_setup_fails_a_job_that_requires_snapshots(
+    script: Script, library: str, option: str, ranks: int, error: str
+) -> None:
     replace(script, min_protection="snapshots").run(f"{library} {option}", ranks, code=1)
     assert error in script.launcher.text(0)

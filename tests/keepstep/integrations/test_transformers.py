@@ -34,9 +34,9 @@ class Job:
     def log(self) -> str:
         return self.launcher.text(0)
 
-    def run(self, args: str, after: int = 0, code: int = 0, in_job: bool = True, **variables: str) -> dict[str, str]:
-        """Run from the snapshot of step ``after``, if that is not 0. Each run counts as a restart."""
-        restore = {"step": after, "source": "memory", "staged": None} if after else None
+    def run(self, args: str, resume_from: int = 0, code: int = 0, in_job: bool = True, **variables: str) -> dict[str, str]:
+        """Run from the snapshot of step ``resume_from``, if that is not 0. Each run counts as a restart."""
+        restore = {"step": resume_from, "source": "memory", "staged": None} if resume_from else None
         usual = {"OUT": str(self.out), "KEEPSTEP_CHECKPOINT_DIR": str(self.home), "KEEPSTEP_JOB_ID": "job", "KEEPSTEP_ATTEMPT": "2"}
         usual |= {"KEEPSTEP_FRAMEWORK": "pytorch", "TORCHELASTIC_RUN_ID": "test"}
         codes = [-9 if "kill" in args else code] * self.ranks
@@ -64,9 +64,9 @@ def result(lines: dict[str, str]) -> tuple[str, str]:
 def test_weights_logs_and_events_equal_those_of_the_script_alone(job: Job, options: str) -> None:
     alone = job.run(options, in_job=False)
     job.run(f"{options} kill:1")
-    job.run(f"{options} kill:6", after=1)
-    job.run(f"{options} kill:8", after=6)
-    resumed = job.run(options, after=8)
+    job.run(f"{options} kill:6", resume_from=1)
+    job.run(f"{options} kill:8", resume_from=6)
+    resumed = job.run(options, resume_from=8)
     assert (first_step(resumed), result(resumed)) == (9, result(alone))
     assert "single sample" not in job.log
     assert not job.warnings()
@@ -81,7 +81,7 @@ def test_a_checkpoint_from_elsewhere_may_be_ahead_of_the_snapshot(job: Job) -> N
     shutil.rmtree(job.shm)
     job.shm.mkdir()
     job.run("kill:5", START=str(earlier / "checkpoint-4"))
-    assert result(job.run("", after=1, START=str(earlier / "checkpoint-8"))) == result(straight)
+    assert result(job.run("", resume_from=1, START=str(earlier / "checkpoint-8"))) == result(straight)
 
 
 @exhaustive
@@ -135,7 +135,7 @@ def test_it_starts_over_without_a_whole_checkpoint_of_this_job(job: Job) -> None
         ("other_deepspeed", "own_checkpoints", "has no Parameter.ds_tensor"),
     ],
 )
-def test_it_trains_on_and_names_the_obstacle(job: Job, option: str, level: str, words: str) -> None:
+def test_a_trainer_without_snapshots_trains_on_and_reports_the_obstacle(job: Job, option: str, level: str, words: str) -> None:
     job.run(option)
     report = json.loads(NodeFiles(job.shm).protection(0).read_text())
     assert report["level"] == level
@@ -145,7 +145,7 @@ def test_it_trains_on_and_names_the_obstacle(job: Job, option: str, level: str, 
 def test_a_late_failure_to_save_warns_and_leaves_the_last_snapshot(job: Job) -> None:
     job.run("projector late kill:7")
     assert "cannot save the trainer's state" in job.warnings()[-1]
-    assert first_step(job.run("projector late", after=2)) == 3
+    assert first_step(job.run("projector late", resume_from=2)) == 3
 
 
 def test_a_state_that_can_never_be_saved_resumes_from_the_trainers_checkpoint(job: Job) -> None:
@@ -156,7 +156,7 @@ def test_a_state_that_can_never_be_saved_resumes_from_the_trainers_checkpoint(jo
 @exhaustive
 def test_a_script_keeps_its_own_calls_around_a_trainer(job: Job) -> None:
     assert job.run("rounds")["rounds="] == "2"
-    assert job.run("rounds", after=1)["rounds="] == "2"
+    assert job.run("rounds", resume_from=1)["rounds="] == "2"
     assert "Protection" not in job.log
     assert not StatusPage.open(NodeFiles(job.shm).status_page(0)).read().has_left_trainer
 
@@ -164,8 +164,8 @@ def test_a_script_keeps_its_own_calls_around_a_trainer(job: Job) -> None:
 @exhaustive
 def test_a_restart_passes_the_scripts_check_only_for_a_folder_that_was_empty(job: Job) -> None:
     job.run("guard kill:1")
-    assert first_step(job.run("guard kill:2", after=1)) == 2
+    assert first_step(job.run("guard kill:2", resume_from=1)) == 2
     (other := job.home / "other").mkdir()
     (other / "results.txt").touch()
-    job.run("guard", after=2, code=1, OUT=str(other))
+    job.run("guard", resume_from=2, code=1, OUT=str(other))
     assert "The output folder has files" in job.log

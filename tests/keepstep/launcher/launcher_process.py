@@ -93,7 +93,7 @@ if case == "zombies": [os._exit(0) for _ in range(50) if os.fork() == 0]
 
 
 class Launched:
-    """A launcher with its socket. ``ended`` waits for the end of a rank."""
+    """A launcher with its socket. ``wait_for_exit`` waits for the end of a rank."""
 
     def __init__(self, home: Path, command: list[str], files: dict[str, str] | None = None, framework: str = "plain") -> None:
         self.shm, self.work = home / "shm", home / "work"
@@ -117,10 +117,10 @@ class Launched:
         )
         theirs.close()
         self.next = 0
-        self.ready = self.hear(Ready)
+        self.ready = self.receive(Ready)
         assert self.ready.problem is None
 
-    def hear(self, kind: type[M]) -> M:
+    def receive(self, kind: type[M]) -> M:
         """The next message of that kind; those before it are passed over."""
         while data := self.link.recv(MESSAGE_BYTES):
             if isinstance(message := decode_message(data, LauncherReport), kind):
@@ -134,20 +134,20 @@ class Launched:
         order = StartRank(number, 5, {"CASE": case, "RANK": str(number)} | env)
         socket.send_fds(self.link, [encode_message(order)], [log])
         os.close(log)
-        forked = self.hear(Forked)
+        forked = self.receive(Forked)
         assert (forked.rank, forked.generation) == (number, 5)
         return number, forked.pid
 
-    def ended(self, number: int) -> int:
+    def wait_for_exit(self, number: int) -> int:
         while True:
-            message = self.hear(Exited)
+            message = self.receive(Exited)
             if message.rank == number:
                 return message.code
 
     def run(self, case: str = "", **env: str) -> tuple[int, str]:
         """(exit code as of waitpid, what it printed)"""
         number, _ = self.start(case, **env)
-        code = self.ended(number)
+        code = self.wait_for_exit(number)
         return code, self.log(number).read_text()
 
     def log(self, number: int) -> Path:
@@ -180,7 +180,7 @@ class Launched:
     def kill(self, generation: int = 5) -> None:
         """Order the end of all ranks and wait for the answer."""
         self.link.send(encode_message(Kill(generation)))
-        killed = self.hear(Killed)
+        killed = self.receive(Killed)
         assert (killed.generation, killed.stuck) == (generation, [])
 
     def close(self) -> None:
@@ -207,5 +207,5 @@ def wait_stop(pid: int) -> bool:
     return read_process_state(pid) == "T"
 
 
-def lives(pid: int) -> bool:
+def is_alive(pid: int) -> bool:
     return read_process_state(pid) not in (None, "Z")

@@ -10,7 +10,7 @@ import pytest
 
 from keepstep.protocol.messages import MESSAGE_BYTES, Kill, Killed, LauncherReport, decode_message, encode_message
 from keepstep.system.process_tree import read_process_state
-from tests.keepstep.launcher.launcher_process import Launched, lives, wait_end, wait_stop
+from tests.keepstep.launcher.launcher_process import Launched, is_alive, wait_end, wait_stop
 from workers.policy.diagnosis.verdict import DRILL_EXIT_CODE
 
 NOTHING_ELSE_OPEN = "['log-', 'log-', 'null']"
@@ -20,13 +20,13 @@ def test_the_signal_of_the_exit_drill_is_an_exit_code(launcher: Launched) -> Non
     number, pid = launcher.start("sleep")
     assert launcher.first_line(number) == "up"
     os.kill(pid, signal.SIGRTMIN + 1)
-    assert launcher.ended(number) == DRILL_EXIT_CODE
+    assert launcher.wait_for_exit(number) == DRILL_EXIT_CODE
 
 
 def test_children_end_with_their_rank(launcher: Launched) -> None:
     number, _ = launcher.start("child")
     child = int(launcher.first_line(number))
-    assert launcher.ended(number) == 0
+    assert launcher.wait_for_exit(number) == 0
     assert wait_end(child)
 
 
@@ -35,7 +35,7 @@ def test_kill_ends_ranks_and_daemons_and_the_launcher_goes_on(launcher: Launched
     second, parent = launcher.start("daemon")
     daemon = int(launcher.first_line(second))
     assert launcher.first_line(first) == "up"
-    assert lives(daemon)
+    assert is_alive(daemon)
     os.kill(parent, signal.SIGSTOP)
     launcher.kill()
     assert [read_process_state(p) for p in (pid, parent, daemon)] == [None, None, None]
@@ -50,7 +50,7 @@ def test_a_stopped_standby_is_killed_but_a_stopped_rank_is_not(launcher: Launche
     assert wait_end(standby)
     assert wait_stop(rank)
     os.kill(rank, signal.SIGKILL)
-    assert launcher.ended(number) == -signal.SIGKILL
+    assert launcher.wait_for_exit(number) == -signal.SIGKILL
 
 
 def test_every_killed_rank_is_reported_before_the_answer(launcher: Launched) -> None:
@@ -78,7 +78,7 @@ def test_a_standby_becomes_the_next_rank(launcher: Launched) -> None:
     assert launcher.first_line(number) == NOTHING_ELSE_OPEN
     assert (os.getsid(pid), os.getpgid(pid)) == (pid, pid)
     os.kill(pid, signal.SIGKILL)
-    assert launcher.ended(number) == -signal.SIGKILL
+    assert launcher.wait_for_exit(number) == -signal.SIGKILL
 
 
 def test_a_standby_that_was_killed_is_not_missed(launcher: Launched) -> None:
@@ -88,7 +88,7 @@ def test_a_standby_that_was_killed_is_not_missed(launcher: Launched) -> None:
     os.kill(standby, signal.SIGKILL)
     assert wait_end(standby)
     assert launcher.run("three") == (3, "")
-    assert lives(pid)
+    assert is_alive(pid)
 
 
 @pytest.mark.slow
@@ -114,4 +114,4 @@ def test_the_end_of_the_socket_ends_all(launch: Callable[[list[str]], Launched])
     daemon = int(launcher.first_line(number))
     launcher.close()
     assert launcher.process.returncode == 0
-    assert (lives(pid), lives(daemon)) == (False, False)
+    assert (is_alive(pid), is_alive(daemon)) == (False, False)

@@ -39,7 +39,7 @@ def test_a_script_ends_as_in_a_plain_interpreter(launcher: Launched, case: str, 
     assert launcher.error() is None
 
 
-def test_place_of_a_rank(launcher: Launched) -> None:
+def test_a_rank_gets_its_working_directory_session_and_status_page(launcher: Launched) -> None:
     code, printed = launcher.run("place")
     assert (code, printed) == (0, f"True True {launcher.next - 1}\n")
     status_page = StatusPage.open(launcher.shm / f"board-{launcher.next - 1}").read()
@@ -103,10 +103,12 @@ def test_an_interrupt_is_recognized(launcher: Launched) -> None:
         (["bash", "-o", "pipefail", "-c", "yes | head -n1"], 141, "y\n"),
     ],
 )
-def test_other_programs(launch: Callable[[list[str]], Launched], command: list[str], code: int, printed: str) -> None:
+def test_modules_and_other_programs_keep_their_arguments_output_and_exit_code(
+    launch: Callable[[list[str]], Launched], command: list[str], code: int, printed: str
+) -> None:
     launcher = launch(command)
     number, _ = launcher.start("given")
-    assert launcher.ended(number) == code
+    assert launcher.wait_for_exit(number) == code
     assert launcher.log(number).read_bytes() == os.fsencode(printed)
     assert launcher.error() is None
 
@@ -118,7 +120,7 @@ def test_other_programs(launch: Callable[[list[str]], Launched], command: list[s
         (["./case.py"], 126, "PermissionError", "cannot execute './case.py': Permission denied"),
     ],
 )
-def test_a_program_that_cannot_be_executed(
+def test_a_program_that_cannot_be_executed_exits_as_in_a_shell(
     launch: Callable[[list[str]], Launched], command: list[str], code: int, type: str, words: str
 ) -> None:
     launcher = launch(command)
@@ -130,7 +132,7 @@ def test_a_program_that_cannot_be_executed(
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("script", "type"), [("none.py", "FileNotFoundError"), ("bad.py", "SyntaxError")])
-def test_a_script_that_cannot_be_read(launch: Callable[[list[str]], Launched], script: str, type: str) -> None:
+def test_a_missing_or_invalid_script_leaves_an_error_report(launch: Callable[[list[str]], Launched], script: str, type: str) -> None:
     launcher = launch(["python", script])
     (launcher.work / "bad.py").write_text("x = 1\nif True print(1)\n")
     code, printed = launcher.run()
@@ -156,7 +158,7 @@ def test_a_script_that_cannot_be_read(launch: Callable[[list[str]], Launched], s
         ([sys.executable, "train.py"], [], "script", ["train.py"]),
     ],
 )
-def test_what_runs_in_our_interpreter(command: list[str], flags: list[str], kind: str, argv: list[str]) -> None:
+def test_a_python_command_is_split_into_flags_kind_and_arguments(command: list[str], flags: list[str], kind: str, argv: list[str]) -> None:
     program = parse_python(command)
     assert program is not None
     assert (program.flags, program.kind, program.argv) == (flags, kind, argv)

@@ -45,7 +45,7 @@ def memory() -> mmap.mmap:
     return made
 
 
-def touch(memory: mmap.mmap, first: int, pages: int) -> int:
+def count_write_faults(memory: mmap.mmap, first: int, pages: int) -> int:
     """Faults of writing one byte into each page."""
     before = faults()
     for n in range(first, first + pages):
@@ -58,13 +58,13 @@ def test_nothing_is_prefaulted_from_a_rank_that_has_ended(memory: mmap.mmap) -> 
     if gone == 0:
         os._exit(0)
     os.waitpid(gone, 0)
-    assert in_fork(lambda: (prefault_pages(gone), touch(memory, 0, PAGES))[1]) >= PAGES
+    assert in_fork(lambda: (prefault_pages(gone), count_write_faults(memory, 0, PAGES))[1]) >= PAGES
 
 
 @pytest.mark.parametrize(
     ("step", "limit_s", "free_kb", "prepares"),
     [(1, 600, 10**9, True), (0, 600, 10**9, False), (0, 0, 10**9, True), (1, 600, 1000, False)],
-    ids=["trains", "starts", "reports no steps", "little memory"],
+    ids=["the rank trains", "the rank is still starting", "the rank never reports steps", "little free memory"],
 )
 def test_a_standby_prepares_once_the_rank_trains_and_only_with_room(
     memory: mmap.mmap, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, step: int, limit_s: float, free_kb: int, prepares: bool
@@ -77,14 +77,14 @@ def test_a_standby_prepares_once_the_rank_trains_and_only_with_room(
     def stand_by() -> int:
         launcher, link = socket.socketpair()
         if (rank := os.fork()) == 0:
-            touch(memory, 0, PAGES)
+            count_write_faults(memory, 0, PAGES)
             launcher.send(b"!")
             signal.pause()
         try:
             link.recv(1)
             launcher.shutdown(socket.SHUT_WR)
             wait_for_order(link.detach(), tmp_path, {rank: 3})
-            return touch(memory, 0, PAGES)
+            return count_write_faults(memory, 0, PAGES)
         finally:
             os.kill(rank, signal.SIGKILL)
             os.waitpid(rank, 0)

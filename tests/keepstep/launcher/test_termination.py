@@ -19,7 +19,7 @@ PYTHON, BASH, TEE = b"python\0train.py\0", b"/bin/bash\0-c\0...\0", b"tee\0log\0
 TREES: dict[str, tuple[list[ProcessTreeEntry], set[int], list[int]]] = {
     # processes, pids already signaled, pids to signal; 1 is the root
     "a program": ([ProcessTreeEntry(1, 0, PYTHON), ProcessTreeEntry(2, 1, PYTHON)], set(), [1]),
-    "its helpers are its own affair": ([ProcessTreeEntry(1, 0, PYTHON), ProcessTreeEntry(2, 1, b"ffmpeg\0")], {1}, []),
+    "the children of a signaled program are left alone": ([ProcessTreeEntry(1, 0, PYTHON), ProcessTreeEntry(2, 1, b"ffmpeg\0")], {1}, []),
     "a shell gets the signal first": ([ProcessTreeEntry(1, 0, BASH), ProcessTreeEntry(2, 1, PYTHON)], set(), [1]),
     "a shell that waits for its command": (
         [ProcessTreeEntry(1, 0, BASH), ProcessTreeEntry(2, 1, PYTHON), ProcessTreeEntry(3, 2, PYTHON)],
@@ -47,7 +47,7 @@ def test_which_processes_are_signaled(case: str) -> None:
     assert pids_to_signal([1], {one.pid: one for one in tree}, signaled) == expected
 
 
-SAVES = r"""
+SAVES_ON_SIGTERM = r"""
 import os, signal, sys, time
 signals = 0
 def save(*_):
@@ -70,7 +70,7 @@ print("up\n", end="")
 time.sleep(600)
 """
 WRAPPER = "import subprocess, sys; subprocess.run([sys.executable, 'case.py'], check=True); print('after')"
-FORWARDS = """
+FORWARDING_WRAPPER = """
 import signal, subprocess, sys
 child = subprocess.Popen([sys.executable, 'case.py'])
 signal.signal(signal.SIGTERM, lambda *_: child.terminate())
@@ -90,17 +90,17 @@ PY = sys.executable
         pytest.param(("bash", "-c", f"bash -c '{PY} case.py; echo after'; echo after"), id="shell in a shell"),
         pytest.param(("timeout", "--foreground", "600", PY, "case.py"), id="timeout"),
         pytest.param(("python", "-c", WRAPPER), id="wrapper"),
-        pytest.param(("python", "-c", FORWARDS), id="wrapper that passes it on"),
+        pytest.param(("python", "-c", FORWARDING_WRAPPER), id="wrapper that passes it on"),
         pytest.param(("setsid", "--wait", PY, "case.py"), id="session of its own"),
     ],
 )
 def test_a_script_saves_behind_whatever_runs_it(tmp_path: Path, command: tuple[str, ...]) -> None:
     async def run() -> tuple[RankReport, str, list[int]]:
-        async with ranked(tmp_path, SAVES, command=command) as one:
+        async with ranked(tmp_path, SAVES_ON_SIGTERM, command=command) as one:
             await one.until(lambda: "up" in one.log(0))
             one.ranks.terminate()
             (report,) = await one.all_ended()
-            return report, one.log(0), [pid for pid in list_group_processes(one.context.spec.key) if pid not in known(one)]
+            return report, one.log(0), [pid for pid in list_group_processes(one.context.spec.key) if pid not in launcher_pids(one)]
 
     report, log, left = asyncio.run(run())
     assert "saved after 1 signal" in log
@@ -110,7 +110,7 @@ def test_a_script_saves_behind_whatever_runs_it(tmp_path: Path, command: tuple[s
         assert (report.exit_code, report.signal) == (0, None)
 
 
-def known(one: Any) -> list[int]:
+def launcher_pids(one: Any) -> list[int]:
     """The launcher and what waits beside its ranks."""
     launcher = one.launcher.pid
     return [launcher, *map(int, Path(f"/proc/{launcher}/task/{launcher}/children").read_text().split())]
@@ -125,12 +125,12 @@ def test_a_helper_that_does_not_end_is_killed_with_the_grace(tmp_path: Path) -> 
         async with ranked(tmp_path, "", command=("bash", "-c", f"{deaf}; true")) as one:
             await one.until(lambda: "up" in one.log(0))
             one.ranks.terminate()
-            await one.until(lambda: len(known(one)) == 2)
+            await one.until(lambda: len(launcher_pids(one)) == 2)
             await asyncio.sleep(0.3)
             assert one.ranks.reports()[0].ended_at is None
             assert await one.ranks.stop(0) == []
             (report,) = await one.all_ended()
-            assert len(list_group_processes(one.context.spec.key)) == len(known(one))
+            assert len(list_group_processes(one.context.spec.key)) == len(launcher_pids(one))
             return report
 
     report = asyncio.run(run())

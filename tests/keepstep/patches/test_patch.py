@@ -63,7 +63,11 @@ def test_a_patch_applies_whole_or_not_at_all(optional: LibraryPatch) -> None:
     assert (owner.size, optional.is_on) == (len, False)
 
 
-@pytest.mark.parametrize("wrapper", [lambda: None, lambda original: original().missing], ids=["before the call", "after it"])
+@pytest.mark.parametrize(
+    "wrapper",
+    [lambda: None, lambda original: original().missing],
+    ids=["fails before calling the original", "fails after calling the original"],
+)
 def test_a_failed_wrapper_calls_the_original_once(optional: LibraryPatch, wrapper: Any, shm: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("KEEPSTEP_SHM", str(shm))
     owner = SimpleNamespace(take=[1, 2, 3].pop)

@@ -31,7 +31,7 @@ from workers.checkpoint.catalog import list_checkpoints
 from workers.checkpoint.writer import commit_checkpoint, write_share
 
 
-def test_a_tree_is_returned_and_passed_on(shm: Path) -> None:
+def test_a_tree_that_is_passed_to_step_comes_back_from_restore(shm: Path) -> None:
     run = plain_run(shm)
     state = run.restore(state={"w": np.zeros(3)}).state
     for _ in range(3):
@@ -75,7 +75,7 @@ def test_a_loader_without_a_position_is_refused_at_once_with_the_remedy() -> Non
         plain_run(None).restore(data=loader)
 
 
-def test_alone_nothing_is_left(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_run_outside_of_a_job_writes_no_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     run = plain_run(None)
     assert run.restore(state=1).step == 0
@@ -202,7 +202,7 @@ def train_past_a_snapshot(shm: Path) -> tuple[Run, Batches]:
     return run, data
 
 
-def test_the_end_keeps_the_last_step(shm: Path) -> None:
+def test_close_saves_the_last_step(shm: Path) -> None:
     run, _ = train_past_a_snapshot(shm)
     assert newest_step(shm) == 2
     run.close()
@@ -217,7 +217,7 @@ def test_data_read_for_an_unfinished_step_is_not_kept_for_the_next_stage(shm: Pa
     assert newest_step(shm) == 2
 
 
-def test_an_end_with_another_code_than_0_keeps_nothing(shm: Path) -> None:
+def test_close_after_a_failure_does_not_save_the_last_step(shm: Path) -> None:
     run, _ = train_past_a_snapshot(shm)
     run.note_failure()
     run.close()
@@ -225,7 +225,7 @@ def test_an_end_with_another_code_than_0_keeps_nothing(shm: Path) -> None:
 
 
 @pytest.mark.parametrize(("asks", "step", "phase"), [(False, 2, "step"), (True, 3, "done")])
-def test_after_sigterm_the_end_keeps_the_last_step_of_a_script_that_knew(shm: Path, asks: bool, step: int, phase: str) -> None:
+def test_after_sigterm_close_saves_the_last_step_only_if_the_script_read_should_stop(shm: Path, asks: bool, step: int, phase: str) -> None:
     run, _ = train_past_a_snapshot(shm)
     run._stop.request()
     assert not asks or run.should_stop
@@ -254,7 +254,7 @@ print(page.phase, page.step)
 
 
 @pytest.mark.slow
-def test_a_child_that_the_script_forks_ends_as_itself(shm: Path) -> None:
+def test_a_forked_child_neither_steps_nor_closes_the_run_of_its_parent(shm: Path) -> None:
     StatusPage.create(shm / "board-0", 0, 0)
     variables = {"KEEPSTEP_SHM": str(shm), "KEEPSTEP_SNAPSHOT_EVERY": "2", "PYTHONPATH": os.environ.get("PYTHONPATH", "")}
     command = [sys.executable, "-c", FORKS, str(shm / "board-0")]

@@ -13,10 +13,11 @@ from tests.keepstep.warm import Warm
 
 pytestmark = pytest.mark.slow
 
-ALL = "1 2 3 4 5 6"
+ALL_STEPS = "1 2 3 4 5 6"
 
 
 def train(warm: Warm, shm: Path, arguments: str, ranks: int = 1, code: int = 0, step: int = 0, **variables: str) -> dict[str, str]:
+    """Return the last rank's output. "kept=" lists the steps with a correct snapshot, and "threads=" those that a thread copied."""
     restore = {"step": step, "source": "memory", "staged": None} if step else None
     variables = {"KEEPSTEP_BACKGROUND_MB": "0"} | variables
     return warm.run(shm, ranks, f"train_in_background.py {arguments}", [code] * ranks, restore, **variables)[-1]
@@ -38,14 +39,14 @@ def warning(shm: Path) -> str:
 )
 def test_the_update_waits_for_the_copy(warm: Warm, shm: Path, how: str, ranks: int) -> None:
     rank = train(warm, shm, f"{how} nothing 1", ranks)
-    assert (rank["kept="], rank["threads="], warning(shm)) == (ALL, ALL, "")
+    assert (rank["kept="], rank["threads="], warning(shm)) == (ALL_STEPS, ALL_STEPS, "")
 
 
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("how", ["ddp", "fully_shard"])
 def test_a_job_resumes_exactly_from_a_copy_in_the_background(warm: Warm, shm: Path, how: str) -> None:
     whole = train(warm, shm, f"{how} nothing 1", 2)
-    assert (whole["kept="], whole["threads="], warning(shm)) == (ALL, ALL, "")
+    assert (whole["kept="], whole["threads="], warning(shm)) == (ALL_STEPS, ALL_STEPS, "")
     assert train(warm, shm, f"{how} nothing 1", 2, step=5)["weights="] == whole["weights="]
 
 
@@ -55,7 +56,7 @@ def test_a_job_resumes_exactly_from_a_copy_in_the_background(warm: Warm, shm: Pa
 )
 def test_an_announced_change_waits_for_the_copy(warm: Warm, shm: Path, change: str) -> None:
     rank = train(warm, shm, f"{'fully_shard' if change == 'to_local' else 'plain'} {change} 4")
-    assert (rank["kept="], rank["threads="], warning(shm)) == (ALL, ALL, "")
+    assert (rank["kept="], rank["threads="], warning(shm)) == (ALL_STEPS, ALL_STEPS, "")
 
 
 @pytest.mark.exhaustive

@@ -23,24 +23,24 @@ from tests.keepstep.frameworks.torch_runs import torch_run
 BATCH = torch.ones(2, 8)
 
 
-class Scaled(torch.nn.Linear):
+class LinearThatReadsData(torch.nn.Linear):
     def forward(self, batch: torch.Tensor) -> torch.Tensor:
         result = batch @ self.weight.t() * self.weight.data.abs().mean()
         return torch.cat([result, result]).sin()
 
 
-def selectively_checkpointed(model: Scaled) -> Any:
+def selectively_checkpointed(model: LinearThatReadsData) -> Any:
     contexts = partial(create_selective_checkpoint_contexts, [torch.ops.aten.cat.default])
     return checkpoint(model, BATCH, use_reentrant=False, context_fn=contexts)
 
 
-def estimated_first(model: Scaled) -> Any:
+def estimated_first(model: LinearThatReadsData) -> Any:
     with FakeTensorMode(allow_non_fake_inputs=True):
         model(BATCH)
     return model(BATCH)
 
 
-def traced(model: Scaled) -> Any:
+def traced(model: LinearThatReadsData) -> Any:
     return torch.jit.trace(model, BATCH)(BATCH)
 
 
@@ -53,8 +53,8 @@ def run(shm: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Run]:
 
 @pytest.mark.filterwarnings("ignore:.*torch.jit.trace")
 @pytest.mark.parametrize("forward", [selectively_checkpointed, estimated_first, traced])
-def test_a_forward_pass_that_uses_data_sees_nothing_of_the_probation(run: Run, forward: Callable[[Scaled], Any]) -> None:
-    model = Scaled(8, 8)
+def test_a_forward_pass_that_uses_data_sees_nothing_of_the_probation(run: Run, forward: Callable[[LinearThatReadsData], Any]) -> None:
+    model = LinearThatReadsData(8, 8)
     optimizer = torch.optim.SGD(model.parameters())
     run.restore(model=model, optimizer=optimizer)
     for _ in range(3):
@@ -65,7 +65,7 @@ def test_a_forward_pass_that_uses_data_sees_nothing_of_the_probation(run: Run, f
     assert (background._probation_updates_left, background.problem) == (0, None)
 
 
-class Tabled(torch.Tensor):
+class FixedDispatchTensor(torch.Tensor):
     """Knows only the functions that torch had when the class was made."""
 
     KNOWN = frozenset({torch.Tensor.data.__get__, torch.Tensor.numpy})  # type: ignore[attr-defined]
@@ -75,23 +75,23 @@ class Tabled(torch.Tensor):
         return function in cls.KNOWN
 
 
-class Marked(torch.Tensor):
+class PlainSubclass(torch.Tensor):
     pass
 
 
 @pytest.mark.slow
 def test_subclasses_and_the_compiler_see_the_original_attributes(run: Run) -> None:
-    model = Scaled(8, 8)
+    model = LinearThatReadsData(8, 8)
     run.restore(model=model, optimizer=torch.optim.SGD(model.parameters()))
     run.step()
-    tabled: Any = BATCH.as_subclass(Tabled)
+    tabled: Any = BATCH.as_subclass(FixedDispatchTensor)
     assert (tabled.data, tabled.numpy()) == (True, True)
     added = torch.compile(lambda one, other: one.data + (other * 1).data + torch.from_numpy(one.numpy()), backend="eager", fullgraph=True)
-    assert added(BATCH, BATCH.as_subclass(Marked)).sum() == 3 * BATCH.sum()
+    assert added(BATCH, BATCH.as_subclass(PlainSubclass)).sum() == 3 * BATCH.sum()
 
 
 def test_a_tensor_that_moves_is_read_at_its_new_place_and_its_old_memory_is_freed(run: Run) -> None:
-    model = Scaled(8, 8)
+    model = LinearThatReadsData(8, 8)
     optimizer = torch.optim.AdamW(model.parameters())
     run.restore(model=model, optimizer=optimizer)
     snapshots, entry = run._snapshots, optimizer.state[model.weight]
@@ -114,7 +114,7 @@ def test_a_tensor_that_moves_is_read_at_its_new_place_and_its_old_memory_is_free
 @pytest.mark.timeout(30)
 def test_a_signal_handler_may_read_weights_while_the_update_waits_for_the_copy(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("keepstep.run.background_copy.SLOWEST_WRITE", 1.0)  # or the thread may compare the versions first
-    model, read = Scaled(8, 8), []
+    model, read = LinearThatReadsData(8, 8), []
     optimizer = torch.optim.SGD(model.parameters())
     run.restore(model=model, optimizer=optimizer)
     run.step()
@@ -131,7 +131,7 @@ def test_a_signal_handler_may_read_weights_while_the_update_waits_for_the_copy(r
 
 @pytest.mark.parametrize("kind", [TorchDispatchMode, TorchFunctionMode])
 def test_a_mode_that_inspects_tensors_gets_none_that_reaches_into_other_memory(run: Run, kind: Any) -> None:
-    model, sizes = Scaled(8, 8), set()
+    model, sizes = LinearThatReadsData(8, 8), set()
 
     def inspect(_: Any, function: Any, types: Any, args: Any = (), options: Any = None) -> Any:
         sizes.update(one.numel() for one in args if isinstance(one, torch.Tensor) and one.dtype == torch.int32)

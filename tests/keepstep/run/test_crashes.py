@@ -27,14 +27,14 @@ def wrapped(function: Callable[..., object]) -> Callable[..., object]:
     [
         pytest.param(lambda: cut_text(None, 9), True, id="our line fails"),
         pytest.param(lambda: PATCH.check(library=object()), True, id="an unhandled mismatch"),
-        pytest.param(lambda: parse_json(b"{", "the file"), False, id="on purpose"),
+        pytest.param(lambda: parse_json(b"{", "the file"), False, id="an error that we raise on purpose"),
         pytest.param(lambda: read_rank_file(Path("/no/such/file")), False, id="the system's error"),
-        pytest.param(lambda: wrapped(lambda: 1 / 0)(), False, id="through a wrapper"),
+        pytest.param(lambda: wrapped(lambda: 1 / 0)(), False, id="a library's error that passes through our wrapper"),
         pytest.param(lambda: wrapped(lambda: None)(1), False, id="wrong arguments for a wrapped function"),
         pytest.param(lambda: wrapped(int)("x"), False, id="a wrapped native function"),
     ],
 )
-def test_whose_error_it_is(fail: Callable[[], object], is_ours: bool) -> None:
+def test_only_an_unintended_error_in_our_own_code_is_a_crash(fail: Callable[[], object], is_ours: bool) -> None:
     with pytest.raises(Exception, match=r".") as caught:
         fail()
     assert is_crash(caught.value) is is_ours

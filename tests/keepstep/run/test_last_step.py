@@ -17,7 +17,7 @@ from keepstep.snapshot.slots import pinned_steps
 from tests.keepstep.local_runs import note_texts
 
 torch = pytest.importorskip("torch")
-pytestmark = pytest.mark.usefixtures("alone")
+pytestmark = pytest.mark.usefixtures("clean_environment")
 
 
 def train(shm: Path, steps: int, restored: int = 0) -> Run:

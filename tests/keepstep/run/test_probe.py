@@ -33,7 +33,9 @@ from tests.machine_speed import limit_cpu_time
     ("framework", "ranks"),
     [("pytorch", 2), ("plain", 1), ("plain", 3), ("jax", 2), ("tensorflow", 2)],
 )
-def test_the_probe_as_a_job(request: pytest.FixtureRequest, shm: Path, tmp_path: Path, framework: str, ranks: int) -> None:
+def test_the_probe_measures_files_memory_and_network_in_each_framework(
+    request: pytest.FixtureRequest, shm: Path, tmp_path: Path, framework: str, ranks: int
+) -> None:
     (work := tmp_path / "work").mkdir()
     (work / "text").write_bytes(bytes(1000))
     variables = {"KEEPSTEP_STRATEGY": "multi_worker_mirrored"} if framework == "tensorflow" else {}

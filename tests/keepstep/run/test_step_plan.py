@@ -20,7 +20,7 @@ NO_REQUEST = StepRequests()
         pytest.param(SnapshotStatus(owed=Save.CHECKPOINT), NO_REQUEST, StepPlan(Save.CHECKPOINT), id="a checkpoint is owed"),
         pytest.param(SnapshotStatus(checkpoint_every=5), NO_REQUEST, StepPlan(Save.CHECKPOINT), id="a periodic checkpoint"),
         pytest.param(DUE, StepRequests(checkpoint_at=STEP), StepPlan(Save.CHECKPOINT), id="the agent wants a checkpoint"),
-        pytest.param(IDLE, StepRequests(checkpoint_at=STEP - 1), StepPlan(), id="other ranks have passed that step too"),
+        pytest.param(IDLE, StepRequests(checkpoint_at=STEP - 1), StepPlan(), id="a checkpoint request for a past step is ignored"),
         pytest.param(IDLE, StepRequests(pause_at=STEP - 1), StepPlan(pauses=True), id="a pause stays requested"),
         pytest.param(IDLE, StepRequests(pause_at=STEP + 1, stop_at=STEP + 1), StepPlan(), id="requests for later steps"),
         pytest.param(IDLE, StepRequests(stop_at=STEP - 1), StepPlan(Save.CHECKPOINT, stops=True), id="a stop saves"),
@@ -31,5 +31,5 @@ def test_a_safe_point_serves_what_is_due(status: SnapshotStatus, requests: StepR
     assert plan_step(STEP, True, status, requests) == plan
 
 
-def test_any_other_step_leaves_everything_for_later() -> None:
+def test_a_step_that_is_not_a_safe_point_postpones_everything() -> None:
     assert plan_step(STEP, False, DUE, StepRequests(STEP, STEP, STEP)) == StepPlan(owed=Save.CHECKPOINT)

@@ -61,14 +61,14 @@ STOPPERS_STATE = """
 Stopper.state_dict, Stopper.load_state_dict = lambda self: dict(vars(self)), lambda self, state: vars(self).update(state)
 parts["stopper"] = stopper
 """
-HELPER = """
+BEST_SCORE_HELPER = """
 best, result = 0.0, lambda: best
 def evaluate(score):
     global best
     is_best = score > best
     best = max(score, best)
 """
-BOOKKEEPING = """
+BOOKKEEPING_SETUP = """
 from tqdm import tqdm
 class AverageMeter:
     total = count = 0
@@ -85,7 +85,7 @@ def accuracy():
     return correct
 validation, held_out = DataLoader(rows, 20), Batches(rows, 20, shuffle=False)
 """
-KEEPS_BOOKS = """
+BOOKKEEPING_STEP = """
 seeded = torch.Generator().manual_seed(run.steps)
 x = torch.randn(4, 3, generator=seeded)
 static.copy_(x)
@@ -161,22 +161,27 @@ CASES: dict[str, tuple[list[str], dict[str, str]]] = {
         ["best"],
         {"setup": "best = 0.0; result = lambda: best", "body": SCORE + "score = torch.tensor(score)\nif score > best:\n    best = score"},
     ),
-    "best score in a helper": (["best"], {"setup": HELPER, "body": SCORE + "evaluate(score)"}),
+    "best score in a helper": (["best"], {"setup": BEST_SCORE_HELPER, "body": SCORE + "evaluate(score)"}),
     "best score in an object": (["stopper.best_score"], {"setup": STOPPER, "body": SCORE + "stopper(score)"}),
     "best score beside a plateau schedule": (
         ["best"],
         {
-            "setup": HELPER + "parts['plateau'] = plateau = torch.optim.lr_scheduler.ReduceLROnPlateau(adam, 'max')",
+            "setup": BEST_SCORE_HELPER + "parts['plateau'] = plateau = torch.optim.lr_scheduler.ReduceLROnPlateau(adam, 'max')",
             "body": SCORE + "evaluate(score); plateau.step(score)",
         },
     ),
     "best score that is restored but not passed": (
         ["best"],
-        {"setup": HELPER + "parts['best'] = best", "after": "best = found.best", "body": SCORE + "evaluate(score)"},
+        {"setup": BEST_SCORE_HELPER + "parts['best'] = best", "after": "best = found.best", "body": SCORE + "evaluate(score)"},
     ),
     "best score that is passed": (
         [],
-        {"setup": HELPER + "parts['best'] = best", "after": "best = found.best", "body": SCORE + "evaluate(score)", "passed": "best=best"},
+        {
+            "setup": BEST_SCORE_HELPER + "parts['best'] = best",
+            "after": "best = found.best",
+            "body": SCORE + "evaluate(score)",
+            "passed": "best=best",
+        },
     ),
     "best score in a part": ([], {"setup": STOPPER + STOPPERS_STATE, "body": SCORE + "stopper(score)"}),
     "best score in a saved dict": (
@@ -196,9 +201,9 @@ CASES: dict[str, tuple[list[str], dict[str, str]]] = {
         [],
         {"setup": "parts['data'] = data = Batches(40, 4); loader = data.loader(rows)", "loop": "for x in loader", "body": "train(x)"},
     ),
-    "bookkeeping": ([], {"setup": BOOKKEEPING, "body": KEEPS_BOOKS}),
+    "bookkeeping": ([], {"setup": BOOKKEEPING_SETUP, "body": BOOKKEEPING_STEP}),
 }
-FAST = ("optimizer", "second model", "best score", "best score that is passed", "bookkeeping")
+FAST_CASES = ("optimizer", "second model", "best score", "best score that is passed", "bookkeeping")
 NAMED = re.compile(r"^The best score (\S+) |^(\S+) \(\w+\) changes")
 
 
@@ -207,30 +212,30 @@ def execute(shm: Path, script: Path, last: int, restored: int | None = None) -> 
     return outcome
 
 
-def written(folder: Path, **pieces: str) -> Path:
+def write_script(folder: Path, **pieces: str) -> Path:
     pieces = {"setup": "", "after": "", "loop": "while True", "body": "train()", "passed": ""} | pieces
     pieces.setdefault("restore", "found = run.restore(**parts)")
     (folder / "train.py").write_text(TEMPLATE.format(**pieces | {"body": textwrap.indent(pieces["body"], "    ")}))
     return folder / "train.py"
 
 
-def named(shm: Path) -> list[str]:
+def names_in_warnings(shm: Path) -> list[str]:
     return sorted("".join(NAMED.findall(text)[0]) for _, _, text in read_notes(shm, ()).values())
 
 
-@pytest.mark.parametrize("case", [case if case in FAST else pytest.param(case, marks=pytest.mark.exhaustive) for case in CASES])
+@pytest.mark.parametrize("case", [case if case in FAST_CASES else pytest.param(case, marks=pytest.mark.exhaustive) for case in CASES])
 def test_a_warning_comes_exactly_if_a_restart_differs(shm: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str], case: str) -> None:
     expected, pieces = CASES[case]
-    script = written(tmp_path, **pieces)
+    script = write_script(tmp_path, **pieces)
     execute(shm, script, 3)
-    assert named(shm) == expected
+    assert names_in_warnings(shm) == expected
     assert (execute(shm, script, 5, restored=3) == execute(shm, script, 5)) == (not expected)
-    assert named(shm) == expected
+    assert names_in_warnings(shm) == expected
     assert "Stopped looking" not in capsys.readouterr().err
 
 
 def test_a_warning_gives_the_remedy_by_the_second_step(shm: Path, tmp_path: Path) -> None:
-    execute(shm, written(tmp_path, **CASES["best score"][1]), 2)
+    execute(shm, write_script(tmp_path, **CASES["best score"][1]), 2)
     ((_, _, text),) = read_notes(shm, ()).values()
     assert "`record = run.restore(best=record, ...).best`" in text
 
@@ -244,13 +249,13 @@ class Counted(list):
 corpus = Counted(range(50_000))
 result = lambda: (len(visits) < 1000, sorted(set(visits)))
 """
-    path = written(tmp_path, setup=script, body="pass")
+    path = write_script(tmp_path, setup=script, body="pass")
     assert execute(shm, path, 20).endswith("(True, [1, 2, 4, 8, 16])]")
     assert execute(shm, path, 22, restored=20).endswith("(True, [22])]")  # not in the first step
 
 
 def test_an_object_that_cannot_be_read_does_not_end_training(shm: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    execute(shm, written(tmp_path, setup="net2 = nn.Linear(1, 1); net2.parameters = None"), 4)
+    execute(shm, write_script(tmp_path, setup="net2 = nn.Linear(1, 1); net2.parameters = None"), 4)
     assert capsys.readouterr().err.count("Stopped looking") == 1
 
 

@@ -18,8 +18,8 @@ from tests.keepstep.local_runs import assert_verified, note_texts, plain_run, re
 pytestmark = pytest.mark.usefixtures("named_stage")
 
 
-def train(shm: Path, after: int, until: int, generation: int = 0, scale: float = 1.0, window: int = 1, **variables: str) -> None:
-    restore = json.dumps({"step": after, "source": "memory"} if after else None)
+def train(shm: Path, resume_from: int, until: int, generation: int = 0, scale: float = 1.0, window: int = 1, **variables: str) -> None:
+    restore = json.dumps({"step": resume_from, "source": "memory"} if resume_from else None)
     run = plain_run(shm, KEEPSTEP_RESTORE=restore, KEEPSTEP_GENERATION=str(generation), **variables)
     state = run.restore(state={"weights": np.ones((40, 40))}).state
     while run.steps < until:

@@ -11,13 +11,13 @@ import torch
 from hypothesis import strategies as st
 
 
-def same(a: Any, b: Any) -> bool:
+def trees_identical(a: Any, b: Any) -> bool:
     if type(a) is not type(b):
         return False
     if isinstance(a, dict):
-        return list(a) == list(b) and [type(k) for k in a] == [type(k) for k in b] and all(same(a[k], b[k]) for k in a)
+        return list(a) == list(b) and [type(k) for k in a] == [type(k) for k in b] and all(trees_identical(a[k], b[k]) for k in a)
     if isinstance(a, list | tuple):
-        return len(a) == len(b) and all(map(same, a, b))
+        return len(a) == len(b) and all(map(trees_identical, a, b))
     if isinstance(a, torch.Tensor):
         return a.dtype == b.dtype and a.shape == b.shape and same_bytes(a, b)
     if isinstance(a, np.ndarray | np.generic):

@@ -74,7 +74,7 @@ def test_many_updates_on_a_device_may_amplify_rounding() -> None:
     assert compare_step(BEFORE, make_sample(), make_sample(NOISE), device_updates=320).verification == "unverified"
 
 
-def test_a_coarse_type_can_hide_the_answer() -> None:
+def test_an_update_near_the_resolution_of_float16_stays_unverified() -> None:
     before, first, repeated = (
         {"model/w": SampleReading(ReadingKind.WEIGHT, (1 + (np.arange(256) < count) / 1024).astype(np.float16), 2**-10)}
         for count in (0, 3, 6)

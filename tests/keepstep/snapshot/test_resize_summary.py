@@ -24,7 +24,7 @@ from tests.workers.replication.ports import listening
 from workers.replication.resize_shares import PieceRelay
 
 WHOLE = np.arange(96 * 6, dtype=np.int32).reshape(96, 6)
-OLD, ODD = 24, 17
+OLD_WORLD_SIZE, ODD_RANK = 24, 17
 
 
 @dataclass
@@ -72,7 +72,7 @@ def shard(*boxes: ShardBox, array: Any = WHOLE) -> dict[str, Any]:
     return {SHARDED: list(array.shape), "placements": [], "pieces": [[list(box.offset), cut(box, array)] for box in boxes]}
 
 
-def rows(rank: int, count: int) -> ShardBox:
+def row_box(rank: int, count: int) -> ShardBox:
     """Split as torch does, which may leave the last ranks empty."""
     size = -(-len(WHOLE) // count)
     start = min(rank * size, len(WHOLE))
@@ -84,40 +84,43 @@ def read(node: dict[str, Any], box: ShardBox) -> Any:
         return read_box(reads, node, box, np.full(box.shape, -1, np.int32))
 
 
-def usual(rank: int, count: int = OLD) -> RankLocalState:
-    parts = {"w": shard(rows(rank, count)), "step": np.full(3, 5.0), "lr": 0.1, "draw": 7}
+def usual_state(rank: int, count: int = OLD_WORLD_SIZE) -> RankLocalState:
+    parts = {"w": shard(row_box(rank, count)), "step": np.full(3, 5.0), "lr": 0.1, "draw": 7}
     return RankLocalState(parts, {"python": rank, "numpy": np.ones(2)})
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("count", [6, 48])
 def test_a_new_rank_reads_two_descriptions_however_many_ranks_saved(job: Job, count: int) -> None:
-    job.save(count, lambda rank: usual(rank, count))
+    job.save(count, lambda rank: usual_state(rank, count))
     for rank in (1, 2):
         own = job.resume(rank, count // 2).rank_local
-        assert np.array_equal(read(own.parts["w"], rows(rank, count // 2)), cut(rows(rank, count // 2)))
+        assert np.array_equal(read(own.parts["w"], row_box(rank, count // 2)), cut(row_box(rank, count // 2)))
         assert (len(job.described), job.senders) == (2, {2 * rank, 2 * rank + 1})
         assert (load_tree(own.parts["step"]).tolist(), own.random["python"]) == ([5.0] * 3, rank)
         assert job.senders == {rank, 2 * rank, 2 * rank + 1}  # not rank 0, whose node would have to serve all
 
 
 LAYOUTS: dict[str, Callable[[int], list[ShardBox]]] = {
-    "some ranks are empty": lambda rank: [rows(rank, 20)],
-    "reversed": lambda rank: [rows(OLD - 1 - rank, OLD)],
+    "some ranks are empty": lambda rank: [row_box(rank, 20)],
+    "reversed": lambda rank: [row_box(OLD_WORLD_SIZE - 1 - rank, OLD_WORLD_SIZE)],
     "two dimensions": lambda rank: [ShardBox((rank // 3 * 12, rank % 3 * 2), (12, 2))],
-    "replicas": lambda rank: [rows(rank % 4, 4)],
+    "replicas": lambda rank: [row_box(rank % 4, 4)],
     "uneven": lambda rank: [ShardBox((rank**2 // 6, 0), ((rank + 1) ** 2 // 6 - rank**2 // 6, 6))],
-    "none, one or two pieces": lambda rank: [rows(rank // 3 * 3 + i, OLD) for i in ([], [0], [1, 2])[rank % 3]],
-    "one rank has it all": lambda rank: [whole_box(WHOLE.shape)] * (rank == ODD),
+    "none, one or two pieces": lambda rank: [row_box(rank // 3 * 3 + i, OLD_WORLD_SIZE) for i in ([], [0], [1, 2])[rank % 3]],
+    "one rank has it all": lambda rank: [whole_box(WHOLE.shape)] * (rank == ODD_RANK),
 }
 
 
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("layout", LAYOUTS)
 def test_any_layout_is_found_beside_another_of_the_same_shape(job: Job, layout: str) -> None:
-    job.save(OLD, lambda rank: RankLocalState({"a": shard(rows(rank, OLD), array=-WHOLE), "b": shard(*LAYOUTS[layout](rank))}))
+    job.save(
+        OLD_WORLD_SIZE,
+        lambda rank: RankLocalState({"a": shard(row_box(rank, OLD_WORLD_SIZE), array=-WHOLE), "b": shard(*LAYOUTS[layout](rank))}),
+    )
     for rank in range(5):
-        parts, box = job.resume(rank, 5).rank_local.parts, rows(rank, 5)
+        parts, box = job.resume(rank, 5).rank_local.parts, row_box(rank, 5)
         assert np.array_equal(read(parts["a"], box), -cut(box))
         assert np.array_equal(read(parts["b"], box), cut(box))
         assert len(job.described) <= 4
@@ -130,17 +133,17 @@ def test_any_layout_is_found_beside_another_of_the_same_shape(job: Job, layout: 
         (lambda own: own.parts.update(step=np.array([5.0, 5.0, 6.0])), "at step differs"),
         (lambda own: own.parts.update(more=1), "at more differs"),
         (lambda own: own.parts.pop("w"), "at w differs"),
-        (lambda own: own.parts.update(w=shard(rows(ODD, OLD), array=WHOLE[:80])), "arrays of different shapes"),
+        (lambda own: own.parts.update(w=shard(row_box(ODD_RANK, OLD_WORLD_SIZE), array=WHOLE[:80])), "arrays of different shapes"),
         (lambda own: own.parts.update(w=make_sharded_node(WHOLE.shape, [], None, WHOLE[:4])), "works only with the number of ranks"),
         (lambda own: own.window.update(unsynced=["w"]), "whose gradients belong to 24 ranks"),
         (lambda own: own.unknown.update(later=1), "at later cannot be used"),
     ],
 )
 def test_one_rank_that_differs_is_found(job: Job, change: Callable[[RankLocalState], Any], words: str) -> None:
-    owns = [usual(rank) for rank in range(OLD)]
-    change(owns[ODD])
-    job.save(OLD, owns.__getitem__)
-    for rank in (0, ODD):
+    owns = [usual_state(rank) for rank in range(OLD_WORLD_SIZE)]
+    change(owns[ODD_RANK])
+    job.save(OLD_WORLD_SIZE, owns.__getitem__)
+    for rank in (0, ODD_RANK):
         with pytest.raises(StateError, match=words):
             job.resume(rank, 20)
         assert len(job.described) <= 3
@@ -148,15 +151,15 @@ def test_one_rank_that_differs_is_found(job: Job, change: Callable[[RankLocalSta
 
 @pytest.mark.slow
 def test_an_array_without_a_digest_is_still_compared(job: Job) -> None:
-    job.save(OLD, lambda rank: RankLocalState({"pieces": {"x": np.full(2, rank == ODD)}}))
+    job.save(OLD_WORLD_SIZE, lambda rank: RankLocalState({"pieces": {"x": np.full(2, rank == ODD_RANK)}}))
     with pytest.raises(StateError, match="at pieces/x differs"):
         job.resume(0, 2)
 
 
-@pytest.mark.parametrize(("odd", "reseed"), [(None, ("python",)), (ODD, ("draw", "python", "numpy"))])
+@pytest.mark.parametrize(("odd", "reseed"), [(None, ("python",)), (ODD_RANK, ("draw", "python", "numpy"))])
 def test_generators_count_as_equal_only_if_all_ranks_agree(job: Job, odd: int | None, reseed: tuple[str, ...]) -> None:
-    job.save(OLD, lambda rank: RankLocalState({"draw": rank == odd}, {"python": rank, "numpy": np.full(2, rank == odd)}))
-    stage = job.resume(OLD + 2, 30)
+    job.save(OLD_WORLD_SIZE, lambda rank: RankLocalState({"draw": rank == odd}, {"python": rank, "numpy": np.full(2, rank == odd)}))
+    stage = job.resume(OLD_WORLD_SIZE + 2, 30)
     assert (stage.reseed, stage.rank_local.random["python"]) == (reseed, 2)
 
 
@@ -165,15 +168,21 @@ def test_buffers_come_from_rank_0_and_scattered_values_from_their_ranks(job: Job
         held = {rank: np.full(2, rank)} if rank % 3 == 2 else {}
         return RankLocalState({"model": {"mean": np.full(1, rank)}, "zero": {SCATTERED: held}}, lead=["model"])
 
-    job.save(OLD, own)
+    job.save(OLD_WORLD_SIZE, own)
     parts = load_tree(job.resume(7, 12).rank_local.parts)
     assert parts["model"]["mean"].tolist() == [0]
-    assert {key: value.tolist() for key, value in parts["zero"][SCATTERED].items()} == {rank: [rank] * 2 for rank in range(2, OLD, 3)}
-    assert len(job.described) <= 3 + OLD // 3
+    assert {key: value.tolist() for key, value in parts["zero"][SCATTERED].items()} == {
+        rank: [rank] * 2 for rank in range(2, OLD_WORLD_SIZE, 3)
+    }
+    assert len(job.described) <= 3 + OLD_WORLD_SIZE // 3
 
 
 def test_an_earlier_stage_keeps_all_its_pieces(job: Job) -> None:
-    job.save(OLD, lambda rank: RankLocalState({"w": shard(rows(OLD - 1 - rank, OLD), array=-WHOLE)}), usual)
+    job.save(
+        OLD_WORLD_SIZE,
+        lambda rank: RankLocalState({"w": shard(row_box(OLD_WORLD_SIZE - 1 - rank, OLD_WORLD_SIZE), array=-WHOLE)}),
+        usual_state,
+    )
     earlier = job.resume(3, 12, stage=0).loaded().rank_local.parts["w"]
     assert type(earlier["pieces"]) is list  # so that the next snapshot can save it
     assert np.array_equal(read(earlier, whole_box(WHOLE.shape)), -WHOLE)

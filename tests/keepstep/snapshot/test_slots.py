@@ -30,7 +30,7 @@ from keepstep.snapshot.writing.writer import SnapshotWriter
 from keepstep.state.tree import StateError
 from tests.keepstep.peer_nodes import flip
 from tests.keepstep.restored import read_snapshot
-from tests.keepstep.snapshot.random_trees import same
+from tests.keepstep.snapshot.random_trees import trees_identical
 
 
 def state(step: int, rank: int = 0) -> tuple[dict[str, Any], dict[str, Any]]:
@@ -39,27 +39,27 @@ def state(step: int, rank: int = 0) -> tuple[dict[str, Any], dict[str, Any]]:
     return shared, {"parts": {"data": {"sample": step * 10}}, "random": np.full(5, step + rank)}
 
 
-def check(shm: Path, step: int, ranks: int = 1) -> None:
+def assert_restores(shm: Path, step: int, ranks: int = 1) -> None:
     for rank in range(ranks):
         found = read_snapshot(shm, rank, range(ranks), step)
-        assert same((found.shared, found.own), state(step, rank))
+        assert trees_identical((found.shared, found.own), state(step, rank))
 
 
 def writer(shm: Path, rank: int = 0, ranks: int = 1, restored: int = 0) -> SnapshotWriter:
     return SnapshotWriter(shm, RankPosition(rank, ranks, rank, ranks, generation=4), restored)
 
 
-def steps(shm: Path, ranks: tuple[int, ...] = (0,), verify: bool = True) -> dict[int, bool]:
+def validity_by_step(shm: Path, ranks: tuple[int, ...] = (0,), verify: bool = True) -> dict[int, bool]:
     return {h.step: h.valid for h in list_snapshots(shm, ranks, verify)}
 
 
 def test_two_slots_alternate_and_hold_the_newest_two(shm: Path) -> None:
     snapshots = writer(shm)
     written = [snapshots.write(step, *state(step), pin=False) for step in range(1, 6)]
-    assert steps(shm) == {4: True, 5: True}
+    assert validity_by_step(shm) == {4: True, 5: True}
     assert all(written)
-    check(shm, 4)
-    check(shm, 5)
+    assert_restores(shm, 4)
+    assert_restores(shm, 5)
     assert not slot_path(shm, 0, 2).exists()
 
 
@@ -69,19 +69,19 @@ def test_pinned_slot_stays_until_unpinned(shm: Path) -> None:
     for step in range(2, 7):
         assert not snapshots.write(step, *state(step), pin=step == 3).pinned  # an older one is still pinned
     assert pinned_steps(shm, [0, 1]) == {0: 1, 1: None}
-    assert steps(shm) == {1: True, 5: True, 6: True}
+    assert validity_by_step(shm) == {1: True, 5: True, 6: True}
     unpin_snapshots(shm, [0], 5)
     assert pinned_steps(shm, [0]) == {0: 1}
     unpin_snapshots(shm, [0], 1)
     assert snapshots.write(7, *state(7), pin=True).pinned
     assert pinned_steps(shm, [0]) == {0: 7}
-    assert steps(shm) == {5: True, 6: True, 7: True}
+    assert validity_by_step(shm) == {5: True, 6: True, 7: True}
 
 
 def test_local_ranks_hold_one_replica_together(shm: Path) -> None:
     for rank in range(3):
         writer(shm, rank, 3).write(5, *state(5, rank), pin=False)
-    check(shm, 5, ranks=3)
+    assert_restores(shm, 5, ranks=3)
     sizes = [header.end - HEADER for _, _, _, header in iter_headers(shm, range(3)) if header.complete]
     assert max(sizes) > 64 * 8 * 4  # one holds the matrix
     assert sorted(sizes)[1] < 64 * 8 * 4  # the others do not
@@ -112,23 +112,23 @@ def test_a_kill_during_a_copy_leaves_the_older_snapshot(shm: Path) -> None:
     os.waitpid(child, 0)
     header = read_header(slot_path(shm, 0, 1))
     assert (header.state, header.step) == (WRITING, 2)
-    assert steps(shm) == {1: True}
-    check(shm, 1)
+    assert validity_by_step(shm) == {1: True}
+    assert_restores(shm, 1)
     after = writer(shm, restored=1)  # the next generation writes over the torn slot, not over the good one
     after.write(2, *state(2), pin=False)
-    assert steps(shm) == {1: True, 2: True}
+    assert validity_by_step(shm) == {1: True, 2: True}
 
 
-def test_newer_than_the_restored_step_is_void(shm: Path) -> None:
+def test_snapshots_newer_than_the_restored_step_are_discarded(shm: Path) -> None:
     snapshots = writer(shm)
     for step in (1, 2):
         snapshots.write(step, *state(step), pin=step == 2)
     discard_newer(shm, [0], 1)
-    assert steps(shm) == {1: True}
+    assert validity_by_step(shm) == {1: True}
     assert pinned_steps(shm, [0]) == {0: None}
     after = writer(shm, restored=1)
     after.write(2, *state(2), pin=False)
-    assert steps(shm) == {1: True, 2: True}
+    assert validity_by_step(shm) == {1: True, 2: True}
 
 
 @pytest.mark.parametrize("place", [0, 1])
@@ -144,9 +144,9 @@ def test_flipped_byte_is_found_in_its_part(shm: Path, part: str, place: int) -> 
         (holding,) = list_snapshots(shm, [0], verify=True)
         assert (holding.valid, holding.shared_valid, holding.own_valid) == (False, part == "own", part == "shared")
         assert f"wrong checksum in the {part} part of step 1" in (holding.problem or "")
-        assert steps(shm, verify=False) == {1: True}
+        assert validity_by_step(shm, verify=False) == {1: True}
         flip(path, at)
-    assert steps(shm) == {1: True}
+    assert validity_by_step(shm) == {1: True}
 
 
 @pytest.mark.slow
@@ -164,7 +164,7 @@ def test_flipped_byte_of_the_header_is_found(shm: Path) -> None:
         assert [f for f in found[1:] if f[1]] == ([(2, True)] if AT_PINNED <= at < AT_PINNED + 4 else [])
         after = writer(shm, restored=1)
         after.write(2, *state(2), pin=False)
-        assert steps(shm) == {1: True, 2: True}
+        assert validity_by_step(shm) == {1: True, 2: True}
         path.write_bytes(valid)
 
 
@@ -174,12 +174,12 @@ def test_a_truncated_slot_is_never_valid(shm: Path, size: int) -> None:
     for step in (1, 2):
         snapshots.write(step, *state(step), pin=False)
     os.truncate(slot_path(shm, 0, 1), size)
-    found = steps(shm)
+    found = validity_by_step(shm)
     assert found.pop(1)
     assert found in ({}, {2: False})
 
 
-def test_layout_may_change(shm: Path) -> None:
+def test_the_layout_may_change_between_snapshots(shm: Path) -> None:
     snapshots = writer(shm)
     snapshots.write(1, {"a": np.arange(4)}, {}, pin=False)
     snapshots.write(2, {"a": np.arange(300_000), "b": np.float32(1)}, {}, pin=False)
@@ -189,7 +189,7 @@ def test_layout_may_change(shm: Path) -> None:
     assert (found.shared["a"].tolist(), found.own) == ([0, 1], {"x": 1})
 
 
-def test_overwritten_while_read_is_refused(shm: Path) -> None:
+def test_a_slot_that_is_overwritten_during_a_read_is_refused(shm: Path) -> None:
     snapshots = writer(shm)
     snapshots.write(1, *state(1), pin=False)
     reading = open_slot(shm, 0, 1)

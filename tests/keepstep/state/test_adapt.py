@@ -16,7 +16,7 @@ from keepstep.state.saved_stages import RankLocalState
 from keepstep.state.tree import StateError, flatten_tree
 
 
-def saved(parts: dict[str, Any], random: Any = 0, **more: Any) -> RankLocalState:
+def local_state(parts: dict[str, Any], random: Any = 0, **more: Any) -> RankLocalState:
     return RankLocalState.from_tree({"parts": parts, "random": {"python": random}} | more)
 
 
@@ -26,7 +26,7 @@ def adapt(owns: list[RankLocalState], rank: int, generators: list[str]) -> tuple
 
 def test_equal_values_are_copied_not_aliased() -> None:
     tree = {"w": np.array([1.0, np.nan]), "t": (torch.ones(2, dtype=torch.bfloat16), None), "n": float("nan")}
-    owns = [saved({"state": tree}) for _ in range(2)]
+    owns = [local_state({"state": tree}) for _ in range(2)]
     found = adapt(owns, 2, [])[0].parts["state"]
     assert np.array_equal(found["w"], tree["w"], equal_nan=True)
     assert torch.equal(found["t"][0], tree["t"][0])
@@ -47,7 +47,7 @@ def test_equal_values_are_copied_not_aliased() -> None:
 )
 def test_differing_values_are_refused_by_their_path(a: Any, b: Any, path: str) -> None:
     with pytest.raises(StateError, match=f"state at {path} differs between the ranks that saved it"):
-        adapt([saved({"state": a}), saved({"state": b})], 0, [])
+        adapt([local_state({"state": a}), local_state({"state": b})], 0, [])
 
 
 # The keys in stored checkpoints, in their order.
@@ -80,14 +80,14 @@ def test_a_resize_copies_or_drops_every_other_field() -> None:
     [([1, 2], 1, 2, False), ([1, 2], 2, 1, True), ([7, 7], 2, 7, False), ([7], 0, 7, False), ([7], 1, 7, True)],
 )
 def test_new_ranks_derive_random_numbers_unless_all_had_the_same(states: list[int], rank: int, state: int, derived: bool) -> None:
-    own, reseed = adapt([saved({}, random=each) for each in states], rank, [])
+    own, reseed = adapt([local_state({}, random=each) for each in states], rank, [])
     assert own.random == {"python": state}
     assert reseed == (("python",) if derived else ())
 
 
 def test_a_named_generator_of_one_rank_stays_the_same_on_all_for_it_may_order_the_data() -> None:
-    assert adapt([saved({"draw": 7})], 1, ["draw"])[1] == ("python",)
-    assert adapt([saved({"draw": 7}), saved({"draw": 8})], 2, ["draw"])[1] == ("draw",)
+    assert adapt([local_state({"draw": 7})], 1, ["draw"])[1] == ("python",)
+    assert adapt([local_state({"draw": 7}), local_state({"draw": 8})], 2, ["draw"])[1] == ("draw",)
 
 
 def test_derived_generators_depend_on_the_saved_state_and_the_rank() -> None:
@@ -109,7 +109,7 @@ def test_derived_generators_depend_on_the_saved_state_and_the_rank() -> None:
         assert not set(other) & set(drawn(1, 2))
 
 
-def test_all_ranks_must_consent() -> None:
+def test_a_checkpoint_is_elastic_only_if_all_ranks_saved_it_as_elastic() -> None:
     def tree(own: dict[str, Any]) -> SavedTree:
         return SavedTree(flatten_tree(own)[0], [])
 
@@ -119,4 +119,4 @@ def test_all_ranks_must_consent() -> None:
 
 def test_a_resize_inside_an_accumulation_window_is_refused() -> None:
     with pytest.raises(StateError, match="middle of an accumulation window"):
-        adapt([saved({}, window={"gradients": {}, "unsynced": ["model"]})], 0, [])
+        adapt([local_state({}, window={"gradients": {}, "unsynced": ["model"]})], 0, [])

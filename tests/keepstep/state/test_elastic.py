@@ -52,10 +52,10 @@ def test_two_ranks_resume_as_two_one_and_three(warm: Warm, shm: Path, tmp_path: 
             assert [other[name] == drawn[0][name] for name in ("numpy", "same")] == [True, True]
             assert not any(other[name] in (drawn[0][name], drawn[1][name]) for name in ("python", "torch", "draw"))
         notices = [line for rank in range(ranks) for line in warm.text(rank).splitlines() if line.startswith("keepstep:")]
-        assert notices == [f"keepstep: Resuming step 3 of 2 ranks with {ranks} ranks." + DERIVED[ranks]]
+        assert notices == [f"keepstep: Resuming step 3 of 2 ranks with {ranks} ranks." + RESEED_NOTICE[ranks]]
 
 
-DERIVED = {1: "", 3: " New random seeds for ranks from 2 on: draw, python, torch"}
+RESEED_NOTICE = {1: "", 3: " New random seeds for ranks from 2 on: draw, python, torch"}
 
 
 @pytest.mark.exhaustive
@@ -71,7 +71,7 @@ def test_a_whole_model_is_cut_and_shards_become_whole(warm: Warm, shm: Path, tmp
 
 
 @pytest.mark.exhaustive
-def test_without_consent_or_with_a_part_of_its_own_it_is_refused(warm: Warm, shm: Path, tmp_path: Path) -> None:
+def test_a_resize_is_refused_without_elastic_or_if_a_part_differs_between_ranks(warm: Warm, shm: Path, tmp_path: Path) -> None:
     warm.run(shm, 2, "train_sharded.py 3 zero", [0, 0])
     url = store_checkpoint(shm, tmp_path / "silent", 3, 2)
     words = "it was written by 2 ranks, but this job has 3; use 2 ranks, or call run.restore(..., elastic=True) in the script"

@@ -20,11 +20,11 @@ from keepstep.protocol.notes import read_notes
 from keepstep.protocol.rank_config import read_environment
 from keepstep.state.tree import flatten_tree
 from tests.keepstep.frameworks.torch_runs import torch_run
-from tests.keepstep.group import alone
+from tests.keepstep.group import run_without_launcher
 from tests.keepstep.local_runs import read_verifications
 
-Make = Callable[[Any, int], list[Any]]  # takes the optimizer, and a length that the user may change
-SCHEDULES: dict[str, Make] = {
+MakeSchedulers = Callable[[Any, int], list[Any]]  # takes the optimizer, and a length that the user may change
+SCHEDULES: dict[str, MakeSchedulers] = {
     "steps": lambda o, n: [lr.MultiStepLR(o, [n // 8, n // 2], 0.5)],
     "cosine": lambda o, n: [lr.CosineAnnealingLR(o, n)],
     "from zero": lambda o, n: [lr.LambdaLR(o, lambda step: step / n)],
@@ -42,7 +42,7 @@ pytestmark = pytest.mark.usefixtures("named_stage")
 def train(
     shm: Path,
     steps: range,
-    make: Make = lambda o, n: [],
+    make: MakeSchedulers = lambda o, n: [],
     *,
     rate: Any = 0.1,
     length: int = 16,
@@ -144,7 +144,9 @@ def ramp(optimizer: Any, length: int) -> list[Any]:
 @pytest.mark.parametrize(
     ("make", "name"), [(SCHEDULES["cosine"], "T_max"), (SCHEDULES["sequential"], "schedulers.1.T_max"), (ramp, "length")]
 )
-def test_a_changed_scheduler_keeps_its_saved_settings_and_warns(shm: Path, retry: Callable[[], None], make: Make, name: str) -> None:
+def test_a_changed_scheduler_keeps_its_saved_settings_and_warns(
+    shm: Path, retry: Callable[[], None], make: MakeSchedulers, name: str
+) -> None:
     expected = train(shm, range(6), make)
     train(shm, range(3), make)
     retry()
@@ -203,9 +205,9 @@ def has_trained(run: Any, optimizer: Any) -> None:
         {"make": SCHEDULES["cosine"], "kind": lambda groups, lr: torch.optim.AdamW(groups, torch.tensor(lr), foreach=False)},
         {"make": SCHEDULES["cosine"], "kind": lambda groups, lr: ZeroRedundancyOptimizer(groups, torch.optim.AdamW, lr=lr)},
     ],
-    ids=["by hand", "other base class", "tensor", "zero"],
+    ids=["a schedule by hand", "a scheduler with another base class", "a tensor as the rate", "ZeroRedundancyOptimizer"],
 )
-def test_a_new_rate_in_other_scripts(shm: Path, options: dict[str, Any]) -> None:
+def test_a_new_rate_wins_with_unusual_schedules_and_optimizers(shm: Path, options: dict[str, Any]) -> None:
     with closing(TorchAdapter.join(read_environment())):
         expected = train(shm, range(7), rate=0.02, **options)
         train(shm, range(4), **options)
@@ -244,11 +246,11 @@ def test_verification_names_a_rate_that_is_set_after_the_restore(shm: Path) -> N
 
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("library", ["keras", "optax"])
-def test_a_new_rate_in_other_frameworks(request: pytest.FixtureRequest, shm: Path, library: str) -> None:
+def test_a_new_rate_wins_in_keras_and_optax(request: pytest.FixtureRequest, shm: Path, library: str) -> None:
     if library == "keras":
         found = request.getfixturevalue("warm_tensorflow").alone(f"new_rate.py keras {shm}", shm)
     else:
-        found = alone("new_rate.py", library, str(shm), cwd=shm)
+        found = run_without_launcher("new_rate.py", library, str(shm), cwd=shm)
     assert found["rates="] == "0.25 0.0625 0.0625"
     assert found["events="].count("learning_rate") == 1
     assert " from 0.5 to 0.125 (its schedule is now at 0.0625)" in found["events="]

@@ -17,8 +17,12 @@ from tests.keepstep.frameworks.torch_runs import torch_run
 # name: (setup, which must define ``state``; a step; the result)
 CASES = {
     "one tensor under two names": ("z = zeros(2); state = {'a': z, 'b': z}", "z += 1", "z, state"),
-    "one of the two is replaced": ("z = zeros(2); state = {'a': [z], 'b': [z]}", "z += 1; state['b'][0] = z * 2", "z, state"),
-    "both are replaced": (
+    "one tensor under two names, and one is replaced": (
+        "z = zeros(2); state = {'a': [z], 'b': [z]}",
+        "z += 1; state['b'][0] = z * 2",
+        "z, state",
+    ),
+    "one tensor under two names, and both are replaced": (
         "state = [[zeros(2)]]; state += [state[0][:]]",
         "state[0][0] = state[0][0] + 1; state[1][0] = zeros(2)",
         "state",

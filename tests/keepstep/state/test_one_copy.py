@@ -21,21 +21,21 @@ from keepstep.state.saved_arrays import ReadBatch, load_tree
 from keepstep.state.tree import StateUnavailable
 from tests.keepstep.frameworks.torch_runs import torch_run
 
-ALONE = RankPosition(0, 1, 0, 1, 0)
-WEIGHT = 256 * 256 * 4  # bytes
+ONLY_RANK = RankPosition(0, 1, 0, 1, 0)
+WEIGHT_BYTES = 256 * 256 * 4
 
 
-class Traffic(TorchDispatchMode):
+class CopyCounter(TorchDispatchMode):
     """Counts the bytes of weights and moments that torch copies and allocates."""
 
     copied = allocated = 0
 
     def __torch_dispatch__(self, op: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         result = op(*args, **kwargs or {})
-        if isinstance(result, torch.Tensor) and result.nbytes == WEIGHT:
+        if isinstance(result, torch.Tensor) and result.nbytes == WEIGHT_BYTES:
             inputs = [each.data_ptr() for each in args if isinstance(each, torch.Tensor)]
-            self.allocated += WEIGHT * (result.data_ptr() not in inputs)
-            self.copied += WEIGHT * (("copy" in str(op) or "clone" in str(op)) and inputs != [result.data_ptr()] * 2)
+            self.allocated += WEIGHT_BYTES * (result.data_ptr() not in inputs)
+            self.copied += WEIGHT_BYTES * (("copy" in str(op) or "clone" in str(op)) and inputs != [result.data_ptr()] * 2)
         return result
 
 
@@ -52,7 +52,7 @@ class Keeper:
         self.state = state
 
 
-class Resets(torch.nn.Linear):
+class ResetsOnLoad(torch.nn.Linear):
     def _load_from_state_dict(self, state: dict[str, Any], prefix: str, *args: Any) -> None:
         self.given = state[f"{prefix}weight"]
         self.reset_parameters()
@@ -85,22 +85,22 @@ def test_each_byte_is_copied_once_and_only_missing_tensors_are_made(shm: Path, s
     before = trained(torch.nn.Linear(256, 256), 2) | {"average": [torch.rand(256, 256)]}
     save(shm, before)
     run, after = torch_run(shm, 1), trained(torch.nn.Linear(256, 256), steps) | {"average": [torch.zeros(256, 256)]}
-    with Traffic() as traffic:
+    with CopyCounter() as traffic:
         run.restore(**after)
     assert values(after) == values(before)
     assert torch.equal(*after["average"], *before["average"])
-    assert (traffic.copied, traffic.allocated) == (4 * WEIGHT, new * WEIGHT)
+    assert (traffic.copied, traffic.allocated) == (4 * WEIGHT_BYTES, new * WEIGHT_BYTES)
 
 
 @pytest.mark.slow
 def test_nothing_keeps_a_view_of_the_snapshot(shm: Path) -> None:
-    before = trained(Resets(256, 2), 2) | {"keeper": Keeper(1.0)}
+    before = trained(ResetsOnLoad(256, 2), 2) | {"keeper": Keeper(1.0)}
     save(shm, before)
     (slot,) = shm.glob("snap-0-*")
     saved, expected = slot.read_bytes(), values(before)
     gc.collect()
     mappings = Path("/proc/self/maps").read_text().count(str(slot))
-    run, after = torch_run(shm, 1), trained(Resets(256, 2), 0) | {"keeper": Keeper(0.0)}
+    run, after = torch_run(shm, 1), trained(ResetsOnLoad(256, 2), 0) | {"keeper": Keeper(0.0)}
     files = len(os.listdir("/proc/self/fd"))
     run.restore(**after)
     assert (Path("/proc/self/maps").read_text().count(str(slot)), len(os.listdir("/proc/self/fd"))) <= (mappings, files)
@@ -115,7 +115,7 @@ def test_nothing_keeps_a_view_of_the_snapshot(shm: Path) -> None:
 def test_a_slot_that_changes_during_a_restore_is_noticed_and_not_blamed_on_the_script(shm: Path) -> None:
     class Overwrites(Keeper):
         def load_state_dict(self, state: dict[str, Any]) -> None:
-            SnapshotWriter(shm, ALONE, 0).write(7, {}, {}, pin=False)
+            SnapshotWriter(shm, ONLY_RANK, 0).write(7, {}, {}, pin=False)
 
     save(shm, {"first": Keeper(1.0)} | trained(torch.nn.Linear(256, 2), 1))
     with pytest.raises(StateUnavailable, match="rank 0 at step 1 was overwritten while it was read"):
@@ -126,7 +126,7 @@ def test_a_slot_that_changes_during_a_restore_is_noticed_and_not_blamed_on_the_s
 def test_any_box_can_be_read_in_chunks(shm: Path, monkeypatch: pytest.MonkeyPatch, library: Any) -> None:
     monkeypatch.setattr(saved_arrays, "CHUNK", 100)
     array = library.arange(7 * 3 * 2).reshape(7, 3, 2)
-    SnapshotWriter(shm, ALONE, 0).write(1, {}, [array, array[0, 0, 1], array[:0]], pin=False)
+    SnapshotWriter(shm, ONLY_RANK, 0).write(1, {}, [array, array[0, 0, 1], array[:0]], pin=False)
     saved = open_snapshot(shm, 0, [0], 1).own
     assert [each.tolist() for each in load_tree(saved)] == [array.tolist(), 1, []]
     box, target = (slice(1, 6), slice(1, 3), slice(0, 1)), library.zeros_like(array)

@@ -15,19 +15,19 @@ from hypothesis import strategies as st
 from keepstep.snapshot.layout import partition_by_size
 from keepstep.state.tree import StateError, flatten_tree
 from tests.keepstep.restored import round_trip
-from tests.keepstep.snapshot.random_trees import same, trees
+from tests.keepstep.snapshot.random_trees import trees, trees_identical
 
 
-def test_places_that_look_alike_keep_apart() -> None:
+def test_keys_that_look_alike_get_different_paths() -> None:
     tree = {"a/b": np.int64(1), "a": {"b": np.int64(2), 1: np.int64(3), "1": np.int64(4), "#1": np.int64(5)}, "a~1b": np.int64(6)}
-    assert same(round_trip(tree), tree)
+    assert trees_identical(round_trip(tree), tree)
     paths = [path for path, _ in flatten_tree(tree)[1]]
     assert len(set(paths)) == len(paths)
 
 
 def test_scheduler_milestones_stay_a_counter() -> None:
     tree = {"milestones": Counter({30: 1, 80: 2})}
-    assert same(round_trip(tree), tree)
+    assert trees_identical(round_trip(tree), tree)
 
 
 @dataclass
@@ -77,4 +77,4 @@ def test_partition_is_total_and_balanced(sizes: dict[str, int], parts: int) -> N
 @settings(max_examples=150, deadline=None)
 @given(trees)
 def test_any_tree_comes_back_in_every_bit_and_type(tree: Any) -> None:
-    assert same(round_trip(tree), tree)
+    assert trees_identical(round_trip(tree), tree)

@@ -36,11 +36,11 @@ class Figures:
     events: tuple[str, ...] = ()
 
 
-def accepted(given: Spec) -> Spec:
+def validate_spec(given: Spec) -> Spec:
     return dump_spec(JobSpec.model_validate(given))
 
 
-def concluded(
+def run_study(
     kind: str, figures: Callable[[Spec], Figures], *others: Spec, job: Spec | None = None, **options: Any
 ) -> tuple[Findings, list[Spec]]:
     """Return the findings about the job "a", and the specs of the trials that they needed. Raises NoAnswerError."""
@@ -49,11 +49,11 @@ def concluded(
     ran: list[Spec] = []
 
     def run(given: Spec) -> Trial:
-        if (spec := accepted(given)) not in ran:
+        if (spec := validate_spec(given)) not in ran:
             ran.append(spec)
         return _make_trial(spec, figures(spec))
 
-    study = Study(f"a-{kind}", [StudiedJob(spec, accepted(spec)) for spec in specs], Options(**options), Reliability(), run)
+    study = Study(f"a-{kind}", [StudiedJob(spec, validate_spec(spec)) for spec in specs], Options(**options), Reliability(), run)
     KINDS[kind].plan_trials(study)
     return KINDS[kind].conclude(study), ran
 

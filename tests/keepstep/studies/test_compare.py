@@ -8,11 +8,11 @@ from typing import Any
 import pytest
 
 from keepstep.studies.study import NoAnswerError, Spec
-from tests.keepstep.studies.made_trials import Figures, concluded
+from tests.keepstep.studies.made_trials import Figures, run_study
 
 BASE = Figures(learns=60)
 FAST = replace(BASE, compute=0.5)
-UNSEEN = replace(FAST, batch=None)
+UNKNOWN_BATCH = replace(FAST, batch=None)
 RIVAL = {"name": "b", "framework": "jax", "command": ["other"]}
 TARGET = {"until": 2.0}
 
@@ -22,7 +22,7 @@ def with_gpus(count: int) -> dict[str, Any]:
 
 
 def compare(b: Figures, a: Figures = BASE, rival: dict[str, Any] | None = None, **fields: Any) -> dict[str, Any]:
-    found, _ = concluded("compare", lambda spec: b if spec["framework"] == "jax" else a, RIVAL | (rival or {}), **fields)
+    found, _ = run_study("compare", lambda spec: b if spec["framework"] == "jax" else a, RIVAL | (rival or {}), **fields)
     return {**vars(found), **found.data}
 
 
@@ -30,7 +30,7 @@ def compare(b: Figures, a: Figures = BASE, rival: dict[str, Any] | None = None, 
     ("b", "fields", "winner", "cost_of_b"),
     [
         pytest.param(replace(FAST, start_s=300), TARGET, "b", 53.0, id="a slow start with fast steps"),
-        pytest.param(replace(FAST, start_s=300), {"total_steps": 101}, "a", 3.5, id="the same in a short run"),
+        pytest.param(replace(FAST, start_s=300), {"total_steps": 101}, "a", 3.5, id="a slow start with fast steps in a short run"),
         pytest.param(Figures(compute=2, batch=256), {}, "b", 50.1, id="a larger batch with slower steps"),
         pytest.param(Figures(compute=0.5, batch=16), {}, "a", 200.1, id="a smaller batch with faster steps"),
         pytest.param(FAST, {"job": with_gpus(1), "rival": with_gpus(4)}, "a", 200.4, id="more GPUs that end first"),
@@ -38,10 +38,10 @@ def compare(b: Figures, a: Figures = BASE, rival: dict[str, Any] | None = None, 
         pytest.param(FAST, {"job": {"success": {}}, "rival": {"success": {"steps": 2001}}}, "b", 10.1, id="only b has a length"),
         pytest.param(FAST, {"job": {"success": {}}, **TARGET}, "b", 0.27, id="the target is the end"),
         pytest.param(FAST, {"hours": [1, 2], "wage": 80}, "a", 210.1, id="more work for people"),
-        pytest.param(replace(FAST, learns=70), TARGET, "b", 50.1, id="it learns a little more slowly"),
-        pytest.param(replace(FAST, learns=180), TARGET, "a", 148.5, id="it learns three times as slowly"),
-        pytest.param(UNSEEN, TARGET, "b", 50.1, id="an unknown batch with a target"),
-        pytest.param(UNSEEN, {"batch": "fixed"}, "b", 50.1, id="an unknown batch that is the same"),
+        pytest.param(replace(FAST, learns=70), TARGET, "b", 50.1, id="b learns a little more slowly"),
+        pytest.param(replace(FAST, learns=180), TARGET, "a", 148.5, id="b learns three times as slowly"),
+        pytest.param(UNKNOWN_BATCH, TARGET, "b", 50.1, id="an unknown batch with a target"),
+        pytest.param(UNKNOWN_BATCH, {"batch": "fixed"}, "b", 50.1, id="an unknown batch that is the same"),
     ],
 )
 def test_the_lowest_total_for_equal_work_wins(b: Figures, fields: dict[str, Any], winner: str, cost_of_b: float) -> None:
@@ -72,19 +72,21 @@ def test_the_message_gives_the_verdict_and_its_reason(b: Figures, fields: dict[s
 
 def test_ranges_that_overlap_are_a_tie() -> None:
     step_s = {"a-compare-b1": 0.5, "a-compare-b2": 0.6, "a-compare-b3": 1.1}
-    found, _ = concluded("compare", lambda spec: Figures(step_s.get(spec["name"], 1.0)), RIVAL)
+    found, _ = run_study("compare", lambda spec: Figures(step_s.get(spec["name"], 1.0)), RIVAL)
     assert (found.verdict, found.data["winner"]) == ("tie", None)
 
 
 @pytest.mark.parametrize(
     ("given", "fields", "words", "trials"),
     [
-        (UNSEEN, {}, "--same-batch", 1),
+        (UNKNOWN_BATCH, {}, "--same-batch", 1),
         (BASE, {"until": 50.0}, "harder target", 1),
         (BASE, {"job": {"success": {}}, "until": 50.0}, "harder target", 1),
     ],
 )
-def test_it_refuses_as_early_as_it_can(given: Figures, fields: dict[str, Any], words: str, trials: int) -> None:
+def test_a_comparison_without_an_answer_stops_after_its_first_trial(
+    given: Figures, fields: dict[str, Any], words: str, trials: int
+) -> None:
     started = []
 
     def run_trial(trial: Spec) -> Figures:
@@ -92,7 +94,7 @@ def test_it_refuses_as_early_as_it_can(given: Figures, fields: dict[str, Any], w
         return given
 
     with pytest.raises(NoAnswerError, match=words):
-        concluded("compare", run_trial, RIVAL, **fields)
+        run_study("compare", run_trial, RIVAL, **fields)
     assert len(started) == trials
 
 

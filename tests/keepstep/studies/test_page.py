@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from keepstep.studies.findings import Findings, Report, render_page
-from tests.keepstep.studies.made_trials import Figures, concluded
+from tests.keepstep.studies.made_trials import Figures, run_study
 
 HOSTILE = '<script>alert("x")'
 
@@ -22,7 +22,7 @@ def render(findings: Findings) -> str:
     [("scaling", [], {"nodes": [1, 2]}), ("compare", [{"name": HOSTILE}], {"until": 2.0}), ("preflight", [], {}), ("precision", [], {})],
 )
 def test_a_page_needs_nothing_else_and_escapes_text(kind: str, others: list[dict[str, Any]], options: dict[str, Any]) -> None:
-    found, _ = concluded(
+    found, _ = run_study(
         kind, lambda spec: Figures(learns=100 + bool(spec["trial"] and spec["trial"]["fp32"])), *others, metric=HOSTILE, **options
     )
     page = render(found)

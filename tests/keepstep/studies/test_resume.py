@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from keepstep.protocol.reasons import EventReason
-from tests.keepstep.studies.made_trials import Figures, concluded
+from tests.keepstep.studies.made_trials import Figures, run_study
 
 
 @pytest.mark.parametrize(
@@ -21,20 +21,20 @@ from tests.keepstep.studies.made_trials import Figures, concluded
     ],
 )
 def test_the_verdict_follows_the_rehearsal(given: Figures, verdict: str) -> None:
-    found, ran = concluded("resume", lambda spec: given)
+    found, ran = run_study("resume", lambda spec: given)
     assert found.verdict == verdict
     assert len(ran) == 1
 
 
 def test_a_script_that_ends_before_its_kill_gets_an_earlier_one() -> None:
-    found, ran = concluded("resume", lambda spec: Figures(last_step=30))
+    found, ran = run_study("resume", lambda spec: Figures(last_step=30))
     assert [spec["trial"]["pauses"] for spec in ran] == [[69], [21]]
     assert found.verdict == "exact"
 
 
 def test_the_trial_verifies_its_resume_outside_the_storage_of_the_job() -> None:
     job = {"checkpoint": {"storage": "/real"}, "restart": {"verification": "skip"}, "outputs": {"model": "out"}}
-    _, [spec] = concluded("resume", lambda spec: Figures(), job=job)
+    _, [spec] = run_study("resume", lambda spec: Figures(), job=job)
     assert spec["restart"]["verification"] == "warn"
     assert spec["checkpoint"]["storage"] is None
     assert spec["outputs"] == {}

@@ -9,16 +9,16 @@ import pytest
 
 from keepstep.protocol.trial_facts import PreflightProbe
 from keepstep.studies.study import CurvePoint, NoAnswerError, Target
-from tests.keepstep.studies.made_trials import Figures, concluded
+from tests.keepstep.studies.made_trials import Figures, run_study
 
 
-def scaled(figures: Callable[[int], Figures], **fields: Any) -> dict[str, Any]:
-    found, ran = concluded("scaling", lambda spec: figures(spec["resources"]["nodes"]), nodes=[1, 2, 4, 8], **fields)
+def run_scaling_study(figures: Callable[[int], Figures], **fields: Any) -> dict[str, Any]:
+    found, ran = run_study("scaling", lambda spec: figures(spec["resources"]["nodes"]), nodes=[1, 2, 4, 8], **fields)
     return {**vars(found), **found.data, "ran": ran}
 
 
 def test_scaling_projects_time_and_cost_and_recommends_the_last_efficient_size() -> None:
-    found = scaled(lambda nodes: Figures(compute=1 / nodes, communication=0.03 * (nodes - 1)))
+    found = run_scaling_study(lambda nodes: Figures(compute=1 / nodes, communication=0.03 * (nodes - 1)))
     assert [round(size["efficiency"], 2) for size in found["sizes"]] == [1, 0.94, 0.74, 0.37]
     assert (found["sizes"][2]["seconds"], found["sizes"][2]["cost"]) == pytest.approx((10 + 10_000 * 0.34, 3410 * 0.04), rel=1e-4)
     assert (found["recommended_nodes"], found["verdict"], found["batch"]) == (4, "limited", "fixed")
@@ -34,7 +34,7 @@ def test_scaling_projects_time_and_cost_and_recommends_the_last_efficient_size()
     ],
 )
 def test_scaling_names_only_a_cause_that_it_has_measured(figures: Callable[[int], Figures], cause: str) -> None:
-    assert scaled(figures)["sizes"][-1]["cause"] == cause
+    assert run_scaling_study(figures)["sizes"][-1]["cause"] == cause
 
 
 @pytest.mark.parametrize(
@@ -42,36 +42,36 @@ def test_scaling_names_only_a_cause_that_it_has_measured(figures: Callable[[int]
     [(64, {}, 8, "grew with the nodes, from 64 to 512"), (0, {}, 8, "cannot see the global batch"), (0, {"batch": "fixed"}, 1, "You said")],
 )
 def test_scaling_says_what_it_knows_about_the_batch(batch: int, fields: dict[str, str], speedup: int, words: str) -> None:
-    found = scaled(lambda nodes: Figures(batch=batch * nodes or None), **fields)
+    found = run_scaling_study(lambda nodes: Figures(batch=batch * nodes or None), **fields)
     assert (found["sizes"][-1]["speedup"], words in found["message"]) == (speedup, True)
     assert found["sizes"][-1]["steps"] == round(10_001 / speedup)
 
 
 def test_the_full_run_pays_for_its_spare_nodes() -> None:
-    found = scaled(lambda nodes: Figures(), job={"resources": {"nodes": 2, "spare_nodes": 1}})
+    found = run_scaling_study(lambda nodes: Figures(), job={"resources": {"nodes": 2, "spare_nodes": 1}})
     assert [size["cost"] / size["seconds"] for size in found["sizes"]] == pytest.approx([0.02, 0.03, 0.05, 0.09])
 
 
 def test_a_size_that_fails_runs_once_and_is_named() -> None:
-    found = scaled(lambda nodes: Figures(compute=1 / nodes, fails=nodes == 1))
+    found = run_scaling_study(lambda nodes: Figures(compute=1 / nodes, fails=nodes == 1))
     assert (len(found["ran"]), found["verdict"], found["recommended_nodes"]) == (10, "limited", 8)
     assert "With 1 node: a-scaling-1nodes1 ended as FAILED: out of memory" in found["message"]
     with pytest.raises(NoAnswerError, match="out of memory"):
-        scaled(lambda nodes: Figures(fails=nodes > 1))
+        run_scaling_study(lambda nodes: Figures(fails=nodes > 1))
 
 
 @pytest.mark.parametrize(("kind", "fields"), [("scaling", {"nodes": [1, 2]}), ("preflight", {})])
 def test_no_study_invents_a_length(kind: str, fields: dict[str, Any]) -> None:
-    found, _ = concluded(kind, lambda spec: Figures(), job={"success": {}}, **fields)
+    found, _ = run_study(kind, lambda spec: Figures(), job={"success": {}}, **fields)
     figures = found.data["sizes"][0] if kind == "scaling" else found.data
     assert (figures["steps"], figures["seconds"], figures["cost"]) == (None, None, None)
     assert "--total-steps" in " ".join([found.message, *found.notes])
 
 
 def test_all_studies_give_one_job_the_same_cost() -> None:
-    scaling = concluded("scaling", lambda spec: Figures(), nodes=[1, 2])[0].data
-    compare = concluded("compare", lambda spec: Figures(), {"name": "b"})[0].data
-    preflight = concluded("preflight", lambda spec: Figures())[0].data
+    scaling = run_study("scaling", lambda spec: Figures(), nodes=[1, 2])[0].data
+    compare = run_study("compare", lambda spec: Figures(), {"name": "b"})[0].data
+    preflight = run_study("preflight", lambda spec: Figures())[0].data
     assert scaling["sizes"][0]["cost"] == compare["jobs"][0]["total_cost"] == preflight["cost"]
 
 
@@ -87,7 +87,7 @@ def test_the_step_at_which_a_target_is_reached(target: Target, values: list[floa
     assert target.find_window([CurvePoint(gap * index, 0.0, value) for index, value in enumerate(values)])[-1].step == step
 
 
-FAST = {"ranks": 2, "nodes": 2, "bus_bytes_per_second": 1e11, "latency_seconds": 1e-5, "files": 3, "walk_complete": True}
+HEALTHY_PROBE = {"ranks": 2, "nodes": 2, "bus_bytes_per_second": 1e11, "latency_seconds": 1e-5, "files": 3, "walk_complete": True}
 
 
 @pytest.mark.parametrize(
@@ -112,8 +112,8 @@ FAST = {"ranks": 2, "nodes": 2, "bus_bytes_per_second": 1e11, "latency_seconds":
 def test_each_check_of_preflight_gives_its_verdict(
     figures: dict[str, Any], probe: dict[str, Any], job: dict[str, Any], check: str, verdict: str, words: str
 ) -> None:
-    given = Figures(**figures, probe=PreflightProbe(**FAST | probe))
-    found, _ = concluded("preflight", lambda spec: given, job={"resources": {"nodes": 2}, **job})
+    given = Figures(**figures, probe=PreflightProbe(**HEALTHY_PROBE | probe))
+    found, _ = run_study("preflight", lambda spec: given, job={"resources": {"nodes": 2}, **job})
     [row] = [row for row in found.tables[0].rows if row[0] == check]
     assert (row[1], words in " ".join(row)) == (verdict, True), row
 
@@ -125,7 +125,7 @@ def test_each_check_of_preflight_gives_its_verdict(
 def test_preflight_counts_the_snapshots_and_parity_of_a_3_gb_state(nodes: int, every_steps: int | str, needed: str) -> None:
     given = Figures(probe=PreflightProbe(nodes=nodes, shared_memory_free_bytes=10**11))
     job = {"resources": {"nodes": nodes}, "checkpoint": {"snapshot_every_steps": every_steps}}
-    found, _ = concluded("preflight", lambda spec: given, job=job)
+    found, _ = run_study("preflight", lambda spec: given, job=job)
     [row] = [row for row in found.tables[0].rows if row[0] == "memory for snapshots"]
     assert f"up to {needed} " in " ".join(row)
 
@@ -140,7 +140,7 @@ def test_preflight_counts_the_snapshots_and_parity_of_a_3_gb_state(nodes: int, e
 )
 def test_preflight_answers_with_a_range_and_a_limit(max_cost: int | None, verdict: str, answer: str, advice: str) -> None:
     step_s = {"a-preflight-speed2": 0.9, "a-preflight-speed3": 1.2}
-    found, _ = concluded("preflight", lambda spec: Figures(step_s.get(spec["name"], 1.0), saves=True), job={"max_cost": max_cost})
+    found, _ = run_study("preflight", lambda spec: Figures(step_s.get(spec["name"], 1.0), saves=True), job={"max_cost": max_cost})
     assert (found.verdict, found.message.split()[0]) == (verdict, answer)
     assert "cost 100.10 USD (90.10 to 120.10) on 1 node with 1 CPU, at 36.00 USD per hour" in found.message
     assert advice in found.message

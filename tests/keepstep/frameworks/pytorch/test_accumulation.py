@@ -109,8 +109,8 @@ def test_changed_weights_close_a_window_only_if_updates_run_no_hooks(runs_hooks:
     assert script.is_open_after_step() is runs_hooks
 
 
-def test_what_a_scaler_left_out_is_used() -> None:
-    script = Script(scale=3e38)
+def test_an_update_that_the_scaler_skips_closes_the_window() -> None:
+    script = Script(scale=3e38)  # the gradients overflow
     for _ in range(3):
         script.backward()
     for name in ("a", "b"):

@@ -19,8 +19,8 @@ ENTRY = {
     [
         pytest.param([{"retired": True}, {}, {}], "1", 2, 3, id="the oldest that has not ended"),
         pytest.param([{}, {"state": "completed"}], "1", None, 2, id="a part of a coalesced collective never retires"),
-        pytest.param([{}], "3", None, 1, id="it was captured into a graph"),
-        pytest.param([{"retired": True}, {"is_p2p": True}], "1", None, 1, id="received ahead of time"),
+        pytest.param([{}], "3", None, 1, id="a collective that was captured into a graph"),
+        pytest.param([{"retired": True}, {"is_p2p": True}], "1", None, 1, id="a point-to-point receive that was posted early"),
         pytest.param([{"thread_id": "saver"}], "0", None, 1, id="a background thread waits"),
     ],
 )

@@ -13,17 +13,17 @@ from keepstep.frameworks.pytorch.state.modules import module_state
 from keepstep.protocol.rank_config import RankPosition
 
 
-class Overrides(torch.nn.Linear):
+class OverridesStateDict(torch.nn.Linear):
     def state_dict(self, *args: Any, **kwargs: Any) -> Any:
         return {key.upper(): value for key, value in super().state_dict(*args, **kwargs).items()}
 
 
-class Saves(torch.nn.Linear):
+class OverridesSaveToStateDict(torch.nn.Linear):
     def _save_to_state_dict(self, destination: Any, prefix: str, keep_vars: bool) -> None:
         destination[prefix + "all"] = torch.cat([self.weight.detach().flatten(), self.bias.detach()])
 
 
-class Extra(torch.nn.Linear):
+class WithExtraState(torch.nn.Linear):
     def get_extra_state(self) -> Any:
         return torch.tensor([3])
 
@@ -49,7 +49,7 @@ def hooked(after: bool) -> torch.nn.Module:
     return inner
 
 
-def patched() -> torch.nn.Module:
+def with_patched_state_dict() -> torch.nn.Module:
     inner = torch.nn.Linear(2, 2)
 
     def mine(destination: Any = None, prefix: str = "", keep_vars: bool = False) -> Any:
@@ -61,7 +61,7 @@ def patched() -> torch.nn.Module:
     return inner
 
 
-def patched_deeper() -> torch.nn.Module:
+def with_patched_save_to_state_dict() -> torch.nn.Module:
     inner = torch.nn.Linear(2, 2)
     inner._save_to_state_dict = lambda destination, prefix, keep_vars: destination.update({prefix + "w": inner.weight})  # type: ignore[method-assign]
     return inner
@@ -77,13 +77,13 @@ def tied() -> torch.nn.Module:
     "make",
     [
         lambda: torch.nn.Linear(2, 2),
-        lambda: Overrides(2, 2),
-        lambda: Saves(2, 2),
-        lambda: Extra(2, 2),
+        lambda: OverridesStateDict(2, 2),
+        lambda: OverridesSaveToStateDict(2, 2),
+        lambda: WithExtraState(2, 2),
         lambda: hooked(True),
         lambda: hooked(False),
-        patched,
-        patched_deeper,
+        with_patched_state_dict,
+        with_patched_save_to_state_dict,
         tied,
         lambda: torch.nn.utils.parametrizations.weight_norm(torch.nn.Linear(2, 2)),
         lambda: torch.nn.LSTM(2, 2),

@@ -45,19 +45,19 @@ class Augmented:
         return torch.tensor([index, random.random(), np.random.rand(), torch.rand(()).item()])
 
 
-def augmented() -> DataLoader[Any]:
+def augmenting_loader() -> DataLoader[Any]:
     return DataLoader(Augmented(), shuffle=True, num_workers=2)  # type: ignore[arg-type]
 
 
-def augmented_persistently() -> DataLoader[Any]:
+def persistent_augmenting_loader() -> DataLoader[Any]:
     return DataLoader(Augmented(), shuffle=True, num_workers=2, persistent_workers=True)  # type: ignore[arg-type]
 
 
-def eager() -> DataLoader[Any]:
+def eager_sampler_loader() -> DataLoader[Any]:
     return DataLoader(ROWS, batch_sampler=EagerSampler(), num_workers=1)
 
 
-def masked(**options: Any) -> DataLoader[Any]:
+def masking_loader(**options: Any) -> DataLoader[Any]:
     from transformers import BertTokenizer, DataCollatorForLanguageModeling
     from transformers.trainer_utils import RemoveColumnsCollator
 
@@ -69,7 +69,7 @@ def print_warning(key: str, text: str) -> None:
     print(f"keepstep: {text}", file=sys.stderr)
 
 
-def read(loader: DataLoader[Any], saved: Any = None) -> dict[tuple[int, int], tuple[str, Any]]:
+def read_epochs(loader: DataLoader[Any], saved: Any = None) -> dict[tuple[int, int], tuple[str, Any]]:
     """Read to the end of the third epoch. Return each batch and the state after it, by epoch and number."""
     torch.manual_seed(1)
     position, first, found = DataPosition(print_warning, None, nullcontext), 0, {}
@@ -85,48 +85,54 @@ def read(loader: DataLoader[Any], saved: Any = None) -> dict[tuple[int, int], tu
     return found
 
 
-@pytest.mark.parametrize("make", [eager, augmented, augmented_persistently])
+@pytest.mark.parametrize("make", [eager_sampler_loader, augmenting_loader, persistent_augmenting_loader])
 def test_an_undisturbed_loader_gives_the_batches_of_a_bare_one(make: Callable[[], Any]) -> None:
     torch.manual_seed(1)
     loader = make()
     bare = [repr(batch) for _ in range(3) for batch in loader]
-    assert [batch for batch, _ in read(make()).values()] == bare
+    assert [batch for batch, _ in read_epochs(make()).values()] == bare
 
 
-@pytest.mark.parametrize("make", [augmented, augmented_persistently])
+@pytest.mark.parametrize("make", [augmenting_loader, persistent_augmenting_loader])
 @pytest.mark.parametrize("kill", [(0, 1), (0, 8), (1, 11)])
 def test_workers_draw_the_same_numbers_after_two_restarts(make: Callable[[], Any], kill: tuple[int, int]) -> None:
-    straight = read(make())
-    (_, second_kill), *_ = read(make(), straight[kill][1]).values()
-    resumed = read(make(), second_kill)
+    straight = read_epochs(make())
+    (_, second_kill), *_ = read_epochs(make(), straight[kill][1]).values()
+    resumed = read_epochs(make(), second_kill)
     assert [batch for batch, _ in resumed.values()] == [batch for place, (batch, _) in straight.items() if place > kill][1:]
 
 
 @pytest.mark.exhaustive
-@pytest.mark.parametrize("make", [eager, masked])
+@pytest.mark.parametrize("make", [eager_sampler_loader, masking_loader])
 @pytest.mark.parametrize("kill", [(0, 5), (1, 2)])
-def test_the_same_batches_follow(make: Callable[[], Any], kill: tuple[int, int], capsys: pytest.CaptureFixture[str]) -> None:
-    straight = read(make())
-    resumed = read(make(), straight[kill][1])
+def test_a_random_sampler_or_collator_gives_the_same_batches_after_a_restart(
+    make: Callable[[], Any], kill: tuple[int, int], capsys: pytest.CaptureFixture[str]
+) -> None:
+    straight = read_epochs(make())
+    resumed = read_epochs(make(), straight[kill][1])
     assert [batch for batch, _ in resumed.values()] == [batch for place, (batch, _) in straight.items() if place > kill]
     assert "keepstep:" not in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(
     "make",
-    [lambda: DataLoader(Stream(), **PERSISTENT), lambda: DataLoader(ROWS, collate_fn=LazyCollator()), lambda: masked(num_workers=1)],
+    [
+        lambda: DataLoader(Stream(), **PERSISTENT),
+        lambda: DataLoader(ROWS, collate_fn=LazyCollator()),
+        lambda: masking_loader(num_workers=1),
+    ],
     ids=["persistent workers of a stream", "a generator from the first batch", "a worker's copy of a generator"],
 )
 def test_a_restart_that_loses_random_state_names_the_batch(make: Callable[[], Any], capsys: pytest.CaptureFixture[str]) -> None:
-    read(make(), read(make())[1, 5][1])
+    read_epochs(make(), read_epochs(make())[1, 5][1])
     assert "Batch 5 of epoch 1 differs" in capsys.readouterr().err
 
 
 def test_a_position_that_is_saved_again_before_its_first_batch_still_resumes(capsys: pytest.CaptureFixture[str]) -> None:
-    straight, position = read(eager()), DataPosition(print_warning, None, nullcontext)
+    straight, position = read_epochs(eager_sampler_loader()), DataPosition(print_warning, None, nullcontext)
     _, (epoch, state, generator) = straight[0, 5]
     position.load_state_dict(state)
-    resumed = read(eager(), (epoch, position.state_dict(), generator))
+    resumed = read_epochs(eager_sampler_loader(), (epoch, position.state_dict(), generator))
     assert resumed[0, 6][0] == straight[0, 6][0]
     assert capsys.readouterr().err == ""
 

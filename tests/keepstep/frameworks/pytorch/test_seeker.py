@@ -22,7 +22,9 @@ pytestmark = pytest.mark.slow
         ("accelerate stateful stream", 2, [22, 24]),
     ],
 )
-def test_a_restart_seeks(warm_trainers: Warm, shm: Path, tmp_path: Path, args: str, ranks: int, kills: list[int]) -> None:
+def test_a_restart_seeks_instead_of_reading_the_epoch_again(
+    warm_trainers: Warm, shm: Path, tmp_path: Path, args: str, ranks: int, kills: list[int]
+) -> None:
     assert reads_of_exact_restart(warm_trainers, shm, tmp_path, ranks, args, kills) < 250
 
 

@@ -21,7 +21,7 @@ class Mesh(NamedTuple):
 
 
 @pytest.mark.parametrize("shape", [(1, 2), (4, 7), (12, 6)])
-def test_uneven_nested_and_empty_shards(shape: tuple[int, int]) -> None:
+def test_uneven_nested_and_empty_shards_get_the_same_box_as_in_torch(shape: tuple[int, int]) -> None:
     for placements in product([Shard(0), Shard(1), Replicate()], repeat=2):
         for coordinate in product(range(3), range(2)):
             box = _compute_local_box(shape, Mesh((3, 2), coordinate), placements)

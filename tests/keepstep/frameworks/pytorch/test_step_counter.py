@@ -14,7 +14,8 @@ from workers.agent.ranks.watched_rank import WatchedRank
 pytestmark = pytest.mark.slow
 
 
-def watched(warm: Warm, shm: Path, style: str) -> WatchedRank:
+def run_and_watch(warm: Warm, shm: Path, style: str) -> WatchedRank:
+    """Run ``never_calls.py`` in one of its styles, and return the agent's view of the rank."""
     warm.run(shm, 1, f"never_calls.py {style}", [0])
     assert ("counting them failed" in warm.text(0)) == (style == "unusual")
     rank = WatchedRank(silent(0, generation=warm.generation, pid=None), order(), StepTimeWindow(), shm, [])
@@ -33,29 +34,29 @@ def watched(warm: Warm, shm: Path, style: str) -> WatchedRank:
     ],
 )
 def test_each_step_counts_once(warm: Warm, shm: Path, style: str, step: int | None, loaded: int | None) -> None:
-    report = watched(warm, shm, style).report
+    report = run_and_watch(warm, shm, style).report
     assert (report.step, report.loaded_step, report.restored_at) == (step, loaded, None)
 
 
 @pytest.mark.parametrize(("style", "verification"), [("goes-on", "unverified"), ("new-rate", "differs"), ("loads", None)])
 def test_a_restart_compares_the_rate_of_its_first_update(warm: Warm, shm: Path, style: str, verification: str | None) -> None:
-    watched(warm, shm, "two")
-    verdict = watched(warm, shm, style).verdict
+    run_and_watch(warm, shm, "two")
+    verdict = run_and_watch(warm, shm, style).verdict
     assert (verdict and verdict.worst.verification) == verification
 
 
 def test_a_new_optimizer_is_no_sign_of_starting_over_if_the_script_has_changed_it_before(warm: Warm, shm: Path) -> None:
-    watched(warm, shm, "rounds")
-    assert watched(warm, shm, "two").report.loaded_step is None
+    run_and_watch(warm, shm, "rounds")
+    assert run_and_watch(warm, shm, "two").report.loaded_step is None
 
 
 def test_an_evaluation_is_work_between_steps(warm: Warm, shm: Path) -> None:
-    times = watched(warm, shm, "evaluates").report.times
+    times = run_and_watch(warm, shm, "evaluates").report.times
     assert (times.steps, times.data_wait, times.between_steps > 1) == (4, None, True)
 
 
 def test_counted_steps_vanish_when_the_script_calls_start(warm: Warm, shm: Path) -> None:
-    rank = watched(warm, shm, "two")
+    rank = run_and_watch(warm, shm, "two")
     rank.status_page.attach()
     rank.read_status_page()
     assert (rank.report.counted, rank.report.step, rank.report.new_step_at) == (False, None, None)

@@ -10,7 +10,7 @@ import torch
 
 from keepstep.protocol.notes import read_notes
 from keepstep.protocol.reasons import EventReason
-from tests.keepstep.frameworks.exact_resume import broken_and_uninterrupted
+from tests.keepstep.frameworks.exact_resume import assert_exact_resume
 from tests.keepstep.frameworks.torch_runs import torch_run
 from tests.keepstep.local_runs import plain_run, resumed_run
 from tests.keepstep.warm import Warm
@@ -19,7 +19,7 @@ from tests.keepstep.warm import Warm
 @pytest.mark.exhaustive
 def test_a_script_that_asks_for_the_step_resumes_in_every_stage(warm: Warm, shm: Path) -> None:
     kills = {3: 3, 4: 4, 5: 5, 7: 7, 9: 9}
-    straight = broken_and_uninterrupted(warm, shm, 2, 10, "train_stages.py STEPS asks", kills)
+    straight = assert_exact_resume(warm, shm, 2, 10, "train_stages.py STEPS asks", kills)
     assert "trains=['0.weight', '0.bias', '2.weight', '2.bias']" in next(rest for key, rest in straight[0].items() if "weights=" in key)
     reasons = {reason for _, reason, _ in read_notes(shm, ()).values()}
     assert reasons == {EventReason.STATE_CHANGED}

@@ -11,13 +11,13 @@ import pytest
 
 from keepstep.patches import pytorch
 from keepstep.patches.patch import LibraryPatch
-from tests.keepstep.frameworks.exact_resume import broken_and_uninterrupted
+from tests.keepstep.frameworks.exact_resume import assert_exact_resume
 from tests.keepstep.local_runs import note_texts
 from tests.keepstep.warm import Warm
 
 pytestmark = pytest.mark.slow
 
-BREAK = """
+BREAK_PATCHES = """
 from keepstep.patches import list_patches
 for patch in list_patches():
     if patch.name in {names}:
@@ -31,17 +31,17 @@ def test_patches_that_do_not_fit_only_warn(shm: Path, tmp_path: Path) -> None:
     names = {patch.name for patch in vars(pytorch).values() if isinstance(patch, LibraryPatch) and patch.optional}
     names.add(pytorch.STEP_COUNTING.name)
     (site := tmp_path / "site").mkdir()
-    (site / "sitecustomize.py").write_text(BREAK.format(names=names))
+    (site / "sitecustomize.py").write_text(BREAK_PATCHES.format(names=names))
     trial = json.dumps({"last_step": 3, "seed": 0, "fp32": False})
     with closing(Warm(tmp_path, PYTHONPATH=str(site), KEEPSTEP_BACKGROUND_MB="0")) as launcher:
-        broken_and_uninterrupted(launcher, shm, 2, 6, "train_patched.py STEPS", {3: 3})
+        assert_exact_resume(launcher, shm, 2, 6, "train_patched.py STEPS", {3: 3})
         launcher.run(shm, 2, "train_patched.py 6", [0, 0], KEEPSTEP_TRIAL=trial)
     assert set(re.findall(r"its patch (\S+) failed with PatchMismatch", note_texts(shm, "Misconfigured"))) == names
 
 
 @pytest.mark.exhaustive
 def test_all_optional_patches_can_be_turned_off(warm: Warm, shm: Path) -> None:
-    broken_and_uninterrupted(warm, shm, 2, 6, "train_patched.py STEPS", {3: 3}, KEEPSTEP_OPTIONAL_PATCHES="0", KEEPSTEP_BACKGROUND_MB="0")
+    assert_exact_resume(warm, shm, 2, 6, "train_patched.py STEPS", {3: 3}, KEEPSTEP_OPTIONAL_PATCHES="0", KEEPSTEP_BACKGROUND_MB="0")
     assert not note_texts(shm, "Misconfigured")
 
 
@@ -56,7 +56,7 @@ c10d.init_process_group("gloo")
 """
 
 
-def test_a_lost_guard_is_reported(warm: Warm, shm: Path, tmp_path: Path) -> None:
+def test_a_torch_whose_ports_cannot_be_guarded_gets_a_warning(warm: Warm, shm: Path, tmp_path: Path) -> None:
     (script := tmp_path / "other.py").write_text(OTHER_SIGNATURE)
     warm.run(shm, 1, str(script), [0])
     assert "cannot keep other users from connecting" in note_texts(shm, "Misconfigured")

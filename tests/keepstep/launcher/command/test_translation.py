@@ -35,7 +35,7 @@ def accelerate(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         Path(name).write_text(text)
 
 
-def applied(command: str, gpus: int = 2) -> str | None:
+def launch_problem(command: str, gpus: int = 2) -> str | None:
     return apply_launch(LauncherConfig("pytorch", command.split(), "", "", nodes=2, processes_per_node=2, gpus_per_node=gpus))
 
 
@@ -51,7 +51,7 @@ def applied(command: str, gpus: int = 2) -> str | None:
         ("python torchrun.py", "python torchrun.py"),
     ],
 )
-def test_what_a_rank_runs(command: str, of_rank: str) -> None:
+def test_a_rank_runs_the_command_without_its_launch_tool(command: str, of_rank: str) -> None:
     assert rank_command("transformers", command.split(), 1) == of_rank.split()
     assert rank_command("plain", command.split(), 1) == command.split()
 
@@ -77,8 +77,8 @@ def test_what_a_rank_runs(command: str, of_rank: str) -> None:
         ("accelerate launch --tpu a.py", 2, "TPUs"),
     ],
 )
-def test_what_is_refused(command: str, gpus: int, words: str) -> None:
-    assert words in str(applied(command, gpus))
+def test_launch_options_that_do_not_fit_the_job_are_refused(command: str, gpus: int, words: str) -> None:
+    assert words in str(launch_problem(command, gpus))
 
 
 @pytest.mark.usefixtures("accelerate")
@@ -93,7 +93,7 @@ def test_what_is_refused(command: str, gpus: int, words: str) -> None:
     ],
 )
 def test_settings_become_variables(command: str, variables: str) -> None:
-    assert applied(f"{command} a.py") is None
+    assert launch_problem(f"{command} a.py") is None
     assert set(variables.split()) <= {f"{name}={value}" for name, value in os.environ.items()}
     assert "MASTER_PORT" not in os.environ
 
@@ -103,15 +103,15 @@ def test_settings_that_would_not_reach_all_ranks_are_refused() -> None:
     os.environ["HF_HOME"] = "."
     os.renames("fsdp.yaml", "accelerate/default_config.yaml")
     command = "accelerate launch a.py"
-    assert "pass it with --config_file" in str(applied(command))
+    assert "pass it with --config_file" in str(launch_problem(command))
     for form in (command, command.split()):
         with pytest.raises(BadInput, match="pass it with --config_file"):
             job_file.read_job_file({"framework": "transformers", "command": form})
     for other in ("accelerate launch --config-file c.yaml a.py", "torchrun a.py", "", None):
         job_file.read_job_file({"framework": "transformers", "command": other})
-    assert applied("deepspeed a.py") is None
+    assert launch_problem("deepspeed a.py") is None
     Path(".deepspeed_env").write_text("NCCL_IB_DISABLE=1")
-    assert "move its variables to `env`" in str(applied("deepspeed a.py"))
+    assert "move its variables to `env`" in str(launch_problem("deepspeed a.py"))
 
 
 def test_we_know_which_options_of_accelerate_take_no_value() -> None:

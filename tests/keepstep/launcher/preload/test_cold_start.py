@@ -23,7 +23,7 @@ for name in ("torch", "numpy"):  # as if the launcher had loaded them; only thei
     LOADED[name].__spec__ = ModuleSpec(name, None, origin=f"/usr/lib/{name}/__init__.py")
 
 
-def why(folder: Path, command: list[str], files: dict[str, str], **environment: str) -> str | None:
+def find_reason(folder: Path, command: list[str], files: dict[str, str], **environment: str) -> str | None:
     for name, text in files.items():
         (folder / name).parent.mkdir(parents=True, exist_ok=True)
         (folder / name).write_text(text)
@@ -35,17 +35,17 @@ def why(folder: Path, command: list[str], files: dict[str, str], **environment: 
 @pytest.mark.parametrize(
     ("command", "files", "reason"),
     [
-        pytest.param(["x.py"], {"x.py": "import json, torch"}, None, id="nothing"),
+        pytest.param(["x.py"], {"x.py": "import json, torch"}, None, id="no module is shadowed"),
         pytest.param(["x.py"], {"x.py": "", "json.py": ""}, "json.py has the same name", id="a module beside the script"),
-        pytest.param(["x.py"], {"x.py": "", "json/__init__.py": ""}, "json/__init__.py has", id="a package"),
+        pytest.param(["x.py"], {"x.py": "", "json/__init__.py": ""}, "json/__init__.py has", id="a package beside the script"),
         pytest.param(["x.py"], {"x.py": "", "json/data.txt": ""}, None, id="a folder that is not a package"),
-        pytest.param(["x.py"], {"x.py": "", "torch.py": ""}, "torch.py has the same name", id="the framework"),
-        pytest.param(["sub/x.py"], {"sub/x.py": "", "json.py": ""}, None, id="not beside the script"),
-        pytest.param(["sub/x.py"], {"sub/x.py": "", "sub/json.py": ""}, "sub/json.py has", id="in a folder"),
+        pytest.param(["x.py"], {"x.py": "", "torch.py": ""}, "torch.py has the same name", id="a module named like the framework"),
+        pytest.param(["sub/x.py"], {"sub/x.py": "", "json.py": ""}, None, id="a module above the script's folder"),
+        pytest.param(["sub/x.py"], {"sub/x.py": "", "sub/json.py": ""}, "sub/json.py has", id="a module beside a script in a subfolder"),
         pytest.param(["-m", "sub.x"], {"sub/x.py": "", "json.py": ""}, "json.py has the same name", id="beside the package of -m"),
         pytest.param(["-m", "sub.x"], {"sub/x.py": "", "sub/json.py": ""}, None, id="in the package of -m"),
         pytest.param(["sub"], {"sub/__main__.py": "", "sub/json.py": ""}, "sub/json.py has", id="a folder that runs"),
-        pytest.param(["-c", "import json"], {"json.py": ""}, "json.py has the same name", id="code"),
+        pytest.param(["-c", "import json"], {"json.py": ""}, "json.py has the same name", id="a module in the working directory of -c"),
         pytest.param(["x.py"], {"x.py": "", "os.py": "", "sys.py": ""}, None, id="modules that cannot be shadowed"),
         pytest.param(["-O", "x.py"], {"x.py": ""}, "passes -O to Python", id="an option"),
         pytest.param(["none.py"], {}, None, id="no script"),
@@ -55,27 +55,30 @@ def test_only_an_option_or_a_shadowed_module_needs_a_new_interpreter(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, command: list[str], files: dict[str, str], reason: str | None
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    found = why(tmp_path, command, files)
+    found = find_reason(tmp_path, command, files)
     assert found == reason if reason is None else reason in (found or "")
 
 
-def test_modules_on_the_path_of_the_job(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_shadowing_module_on_pythonpath_needs_a_new_interpreter(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     files = {"x.py": "", "lib/json.py": ""}
-    assert why(tmp_path, ["x.py"], files) is None
-    assert "lib/json.py has" in (why(tmp_path, ["x.py"], files, PYTHONPATH="lib") or "")
+    assert find_reason(tmp_path, ["x.py"], files) is None
+    assert "lib/json.py has" in (find_reason(tmp_path, ["x.py"], files, PYTHONPATH="lib") or "")
 
 
-OWN = {
+SHADOWING_MODULES = {
     "json.py": "def dumps(x): return 'mine'\n",  # KeepStep needs the standard one to describe what the script raises
     "traceback.py": "raise RuntimeError('not this one')\n",
 }
 
 
 @pytest.mark.parametrize("command", [["python", "own.py"], ["python", "-m", "own"], ["python", "-O", "own.py"]])
-def test_a_script_with_its_own_modules(launch: Callable[..., Launched], command: list[str]) -> None:
+def test_a_script_that_shadows_standard_modules_gets_its_own_and_its_error_is_reported(
+    launch: Callable[..., Launched], command: list[str]
+) -> None:
     launcher = launch(
-        command, files=OWN | {"own.py": "import json, os\nprint(json.dumps(1), __name__)\nraise ValueError(os.environ['RANK'])\n"}
+        command,
+        files=SHADOWING_MODULES | {"own.py": "import json, os\nprint(json.dumps(1), __name__)\nraise ValueError(os.environ['RANK'])\n"},
     )
     code, printed = launcher.run()
     assert (code, printed.splitlines()[0]) == (1, "mine __main__")

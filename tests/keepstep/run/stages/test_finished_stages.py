@@ -50,7 +50,7 @@ class Rank:
 
 
 @pytest.fixture
-def rank(shm: Path, monkeypatch: pytest.MonkeyPatch, alone: None) -> Rank:
+def rank(shm: Path, monkeypatch: pytest.MonkeyPatch, clean_environment: None) -> Rank:
     monkeypatch.setattr(caller, "find_calls", lambda **_: [])  # all starts come from one place
     monkeypatch.setenv(TORCHRUN_VARIABLE, '{"MASTER_PORT": "29500"}')
     return Rank(shm, monkeypatch)

@@ -35,10 +35,10 @@ from workers.metrics.recorder import MetricRecorder
 
 # -- recognizing a stage
 
-A = StageKey("a", "place", job="job-1", script="train")
-B = replace(A, command="b")
-FOLD1, FOLD2 = replace(A, loops="1"), replace(A, loops="2")
-RETRY = replace(B, job="job-2")
+STAGE_A = StageKey("a", "place", job="job-1", script="train")
+STAGE_B = replace(STAGE_A, command="b")
+FOLD1, FOLD2 = replace(STAGE_A, loops="1"), replace(STAGE_A, loops="2")
+RETRY = replace(STAGE_B, job="job-2")
 
 
 def unfinished(*keys: StageKey) -> list[StageSummary]:
@@ -52,18 +52,22 @@ def finished(*keys: StageKey) -> list[StageSummary]:
 @pytest.mark.parametrize(
     ("key", "saved", "found"),
     [
-        pytest.param(B, finished(A, B), 1, id="the script skips a finished stage"),
-        pytest.param(A.after([A, B]), finished(A, A.after([A])), 1, id="order decides between equal keys"),
-        pytest.param(B, unfinished(A), 0, id="the only stage is unfinished"),
-        pytest.param(B, finished(A), None, id="the only stage has finished"),
+        pytest.param(STAGE_B, finished(STAGE_A, STAGE_B), 1, id="the script skips a finished stage"),
+        pytest.param(
+            STAGE_A.after([STAGE_A, STAGE_B]), finished(STAGE_A, STAGE_A.after([STAGE_A])), 1, id="order decides between equal keys"
+        ),
+        pytest.param(STAGE_B, unfinished(STAGE_A), 0, id="the only stage is unfinished"),
+        pytest.param(STAGE_B, finished(STAGE_A), None, id="the only stage has finished"),
         pytest.param(FOLD2, unfinished(FOLD1), None, id="another fold"),
-        pytest.param(B, [StageSummary(A, 5, False, was_first=False)], None, id="a training without snapshots came before it"),
+        pytest.param(
+            STAGE_B, [StageSummary(STAGE_A, 5, False, was_first=False)], None, id="a training without snapshots came before the saved stage"
+        ),
         pytest.param(StageKey("tune"), unfinished(StageKey("pretrain")), None, id="another name"),
-        pytest.param(replace(A, place="edited"), finished(B) + unfinished(A), None, id="a similar key is not enough"),
-        pytest.param(RETRY, finished(A), 0, id="a retry runs the script with other options"),
-        pytest.param(replace(A, job="job-2", place="next"), finished(A), None, id="a retry skips to the next call"),
-        pytest.param(replace(RETRY, script="tune"), finished(A), None, id="a retry runs another script"),
-        pytest.param(replace(RETRY, script=""), finished(replace(A, script="")), None, id="a retry runs a shell script"),
+        pytest.param(replace(STAGE_A, place="edited"), finished(STAGE_B) + unfinished(STAGE_A), None, id="a similar key is not enough"),
+        pytest.param(RETRY, finished(STAGE_A), 0, id="a retry runs the script with other options"),
+        pytest.param(replace(STAGE_A, job="job-2", place="next"), finished(STAGE_A), None, id="a retry skips to the next call"),
+        pytest.param(replace(RETRY, script="tune"), finished(STAGE_A), None, id="a retry runs another script"),
+        pytest.param(replace(RETRY, script=""), finished(replace(STAGE_A, script="")), None, id="a retry runs a shell script"),
     ],
 )
 def test_which_saved_stage_the_first_training_continues(key: StageKey, saved: list[StageSummary], found: int | None) -> None:
@@ -71,7 +75,7 @@ def test_which_saved_stage_the_first_training_continues(key: StageKey, saved: li
 
 
 def test_a_later_training_needs_an_equal_key() -> None:
-    assert find_saved_stage(B, unfinished(A), is_first=False, is_retry=False) is None
+    assert find_saved_stage(STAGE_B, unfinished(STAGE_A), is_first=False, is_retry=False) is None
 
 
 def test_both_ways_to_resume_are_one_place_and_loops_over_steps_make_no_stages(tmp_path: Path) -> None:
@@ -100,7 +104,7 @@ def test_a_comprehension_that_calls_is_a_loop_over_stages(tmp_path: Path, source
 
 
 @pytest.fixture(autouse=True)
-def in_a_job(monkeypatch: pytest.MonkeyPatch, alone: None) -> None:
+def in_a_job(monkeypatch: pytest.MonkeyPatch, clean_environment: None) -> None:
     monkeypatch.setenv("KEEPSTEP_JOB_ID", "job-1")
 
 
@@ -113,7 +117,7 @@ def start(shm: Path, after: int = 0, every: int = 1, restarts: bool = True, with
     return Run(environment, TorchAdapter(environment.position, launched=False) if with_torch else PlainAdapter())
 
 
-def add_up(run: Run, amounts: list[int], length: int = 3) -> list[int]:
+def train_stages(run: Run, amounts: list[int], length: int = 3) -> list[int]:
     """Add each amount in a stage of its own. Return the sums."""
     sums = []
     for amount in amounts:
@@ -125,14 +129,14 @@ def add_up(run: Run, amounts: list[int], length: int = 3) -> list[int]:
     return sums
 
 
-def restarted(shm: Path, afters: list[int], script: Callable[[Run], Any], **options: Any) -> Any:
+def run_from_steps(shm: Path, afters: list[int], script: Callable[[Run], Any], **options: Any) -> Any:
     """Run the script from each of these steps, always from the same place. Return its last result."""
     return list(map(script, (start(shm, after, **options) for after in afters)))[-1]
 
 
 @pytest.mark.slow
 def test_the_last_step_of_a_stage_is_kept_between_two_regular_snapshots(shm: Path) -> None:
-    assert restarted(shm, [0, 4], lambda run: (add_up(run, [1, 10]), run.job_steps), every=100) == ([3, 30], 6)
+    assert run_from_steps(shm, [0, 4], lambda run: (train_stages(run, [1, 10]), run.job_steps), every=100) == ([3, 30], 6)
     assert "Stage 2 (" in note_texts(shm, "StageStarted")
     assert "amount=10) starts after step 3 of the job" in note_texts(shm, "StageStarted")
     assert not note_texts(shm, "StateChanged") + note_texts(shm, "LoopStartsOver")
@@ -140,16 +144,16 @@ def test_the_last_step_of_a_stage_is_kept_between_two_regular_snapshots(shm: Pat
 
 def test_an_unfinished_stage_that_the_script_leaves_out_is_named_and_kept(shm: Path) -> None:
     def script(run: Run) -> list[int]:
-        return add_up(run, amounts.pop(0))
+        return train_stages(run, amounts.pop(0))
 
     amounts = [[1], [10], [1]]
-    assert restarted(shm, [0, 2, 5], script) == [3]
+    assert run_from_steps(shm, [0, 2, 5], script) == [3]
     assert StatusPage.open(shm / "board-0").read().step == 6
     assert "Stage 1 had not finished at its step 2" in note_texts(shm, "StateChanged")
 
 
 def test_stages_that_differ_only_in_their_order_resume_with_a_warning(shm: Path) -> None:
-    assert restarted(shm, [0, 5], lambda run: add_up(run, [1, 1])) == [3, 3]
+    assert run_from_steps(shm, [0, 5], lambda run: train_stages(run, [1, 1])) == [3, 3]
     assert "saved states in order" in note_texts(shm, "StateChanged")
 
 
@@ -168,7 +172,7 @@ def test_a_loop_may_skip_a_finished_value(shm: Path, monkeypatch: pytest.MonkeyP
         return restored
 
     monkeypatch.setenv("KEEPSTEP_STAGE", name)
-    assert restarted(shm, [0, 5], script) == 2
+    assert run_from_steps(shm, [0, 5], script) == 2
 
 
 def test_a_name_that_a_loop_sets_replaces_its_values(shm: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -180,18 +184,18 @@ def test_a_name_that_a_loop_sets_replaces_its_values(shm: Path, monkeypatch: pyt
                 run.step()
         return restored
 
-    assert restarted(shm, [0, 5], script) == 2
+    assert run_from_steps(shm, [0, 5], script) == 2
 
 
 def test_two_trainings_inside_one_try_are_two_stages(shm: Path) -> None:
     def script(run: Run) -> list[int]:
         try:
-            run.config.restore or add_up(run, [1])
-            return add_up(run, [1], length=0 if run.config.restore else 2)
+            run.config.restore or train_stages(run, [1])
+            return train_stages(run, [1], length=0 if run.config.restore else 2)
         except KeyboardInterrupt:
             return []
 
-    assert restarted(shm, [0, 5], script) == [2]
+    assert run_from_steps(shm, [0, 5], script) == [2]
 
 
 def test_what_a_script_prepares_for_the_next_stage_is_not_the_last_ones_state(shm: Path) -> None:
@@ -207,19 +211,19 @@ def test_what_a_script_prepares_for_the_next_stage_is_not_the_last_ones_state(sh
             results.append((weight.item(), draw))
         return results
 
-    assert restarted(shm, [0, 4], script, every=2) == script(plain_run(None))
+    assert run_from_steps(shm, [0, 4], script, every=2) == script(plain_run(None))
 
 
 def test_a_draw_between_two_stages_repeats_after_a_restart(shm: Path) -> None:
     def script(run: Run) -> list[float]:
         random.seed(0)
-        return [random.random() + sum(add_up(run, [fold])) for fold in (1, 2)]
+        return [random.random() + sum(train_stages(run, [fold])) for fold in (1, 2)]
 
-    assert restarted(shm, [0, 4], script, every=100) == script(plain_run(None))
+    assert run_from_steps(shm, [0, 4], script, every=100) == script(plain_run(None))
 
 
 def test_steps_after_another_start_need_another_restore(shm: Path) -> None:
-    add_up(run := start(shm), [1])
+    train_stages(run := start(shm), [1])
     run.finish()
     with pytest.raises(StateError, match=r"call run\.restore next"):
         run.step()
@@ -227,7 +231,7 @@ def test_steps_after_another_start_need_another_restore(shm: Path) -> None:
 
 @pytest.mark.slow
 def test_a_finished_stage_that_trains_on_says_so(shm: Path) -> None:
-    assert restarted(shm, [0, 6], lambda run: add_up(run, [1, 10], 4 if run.steps else 3)) == [4, 40]
+    assert run_from_steps(shm, [0, 6], lambda run: train_stages(run, [1, 10], 4 if run.steps else 3)) == [4, 40]
     assert "had finished at its step 3, but it trains on" in note_texts(shm, "LoopStartsOver")
 
 
@@ -246,7 +250,7 @@ def test_a_model_that_changes_after_its_stage_does_not_pass_for_its_result(shm: 
             results.append(model.weight.item())
         torch.distributed.destroy_process_group()
 
-    restarted(shm, [0, 6], script, every=2, with_torch=True)
+    run_from_steps(shm, [0, 6], script, every=2, with_torch=True)
     assert results == [3, 3, 3, 3]
 
 
@@ -254,7 +258,7 @@ def test_a_model_that_changes_after_its_stage_does_not_pass_for_its_result(shm: 
 def test_processes_continue_the_steps_and_the_metrics_of_the_job(shm: Path, tmp_path: Path) -> None:
     for amount in (1, 10):
         run = start(shm, restarts=amount == 1)
-        add_up(run, [amount])
+        train_stages(run, [amount])
         run.close()
     MetricRecorder(shm, str(tmp_path), 1, str).flush()
     curves = {name: series[:, 0].tolist() for name, series in SegmentStore(str(tmp_path)).overview((), 1, 9, 9).items()}
@@ -264,16 +268,16 @@ def test_processes_continue_the_steps_and_the_metrics_of_the_job(shm: Path, tmp_
 
 def test_no_stage_follows_one_that_was_stopped(shm: Path) -> None:
     run = start(shm)
-    add_up(run, [1])
+    train_stages(run, [1])
     run._stop.request()
     with pytest.raises(SystemExit, match="0"):
-        add_up(run, [10])
+        train_stages(run, [10])
     with pytest.raises(SystemExit, match="0"):
         start(shm, restarts=False)
 
 
 def test_no_stage_follows_one_that_died(shm: Path) -> None:
-    add_up(start(shm), [1])
+    train_stages(start(shm), [1])
     with pytest.raises(StateError, match="Put `set -e`"):
         start(shm, restarts=False)
 
@@ -282,7 +286,9 @@ def test_no_stage_follows_one_that_died(shm: Path) -> None:
 
 
 @dataclass
-class Seeds:
+class SeedStages:
+    """Runs ``train_seeds.py``, which trains one stage for each seed in its arguments."""
+
     warm: Warm
     shm: Path
     out: Path
@@ -309,8 +315,8 @@ class Seeds:
 
 
 @pytest.fixture
-def seeds(warm: Warm, shm: Path, tmp_path: Path) -> Seeds:
-    return Seeds(warm, shm, tmp_path)
+def seeds(warm: Warm, shm: Path, tmp_path: Path) -> SeedStages:
+    return SeedStages(warm, shm, tmp_path)
 
 
 @pytest.mark.slow
@@ -323,13 +329,13 @@ def seeds(warm: Warm, shm: Path, tmp_path: Path) -> Seeds:
         pytest.param("1,2,3 processes skip own_group", [2, 5, 6, 13], marks=pytest.mark.exhaustive),
     ],
 )
-def test_kills_in_each_stage_and_between_them(seeds: Seeds, args: str, kills: list[int]) -> None:
+def test_ranks_resume_exactly_in_each_stage_and_between_stages(seeds: SeedStages, args: str, kills: list[int]) -> None:
     seeds.assert_exact(args, kills)
     assert {kind for _, kind, _ in read_notes(seeds.shm, ()).values()} == {"StageStarted"}
 
 
 @pytest.mark.slow
-def test_ranks_agree_on_the_last_snapshot_if_only_one_changes_its_model(seeds: Seeds) -> None:
+def test_ranks_agree_on_the_last_snapshot_if_only_one_changes_its_model(seeds: SeedStages) -> None:
     straight = seeds.run("1,2 reload", KEEPSTEP_SNAPSHOT_EVERY="2")
     seeds.run("1,2 reload kill:8", KEEPSTEP_SNAPSHOT_EVERY="2")
     lines = seeds.run("1,2 reload", 8, KEEPSTEP_SNAPSHOT_EVERY="2")
@@ -338,7 +344,7 @@ def test_ranks_agree_on_the_last_snapshot_if_only_one_changes_its_model(seeds: S
 
 @pytest.mark.slow
 @pytest.mark.parametrize("ranks", [2, 1])
-def test_a_checkpoint_has_the_finished_stages_too(seeds: Seeds, ranks: int, tmp_path_factory: pytest.TempPathFactory) -> None:
+def test_a_checkpoint_has_the_finished_stages_too(seeds: SeedStages, ranks: int, tmp_path_factory: pytest.TempPathFactory) -> None:
     straight = seeds.run("1,2,3")
     seeds.run("1,2,3 kill:10")
     url = store_checkpoint(seeds.shm, tmp_path_factory.mktemp("storage"), 10, 2)

@@ -29,12 +29,12 @@ from workers.checkpoint.damage import corrupt_byte
 pytestmark = pytest.mark.filterwarnings("error:.*differ between the ranks", "ignore:torch.distributed is disabled")
 
 
-def trained(launcher: Warm, shm: Path, out: Path, how: str, ranks: int = 2, step: int = 3) -> str:
+def train_and_store(launcher: Warm, shm: Path, out: Path, how: str, ranks: int = 2, step: int = 3) -> str:
     launcher.run(shm, ranks, f"train_exported.py {how}", [0] * ranks, OUT=str(out))
     return store_checkpoint(shm, out / "storage", step, ranks)
 
 
-def saved(shm: Path, out: Path, *models: Any, shared: Any = None) -> str:
+def store_models(shm: Path, out: Path, *models: Any, shared: Any = None) -> str:
     """Store a checkpoint in which each rank has one of ``models``."""
     for rank, model in enumerate(models):
         writer = SnapshotWriter(shm, RankPosition(rank, len(models), rank, len(models), 0), 0)
@@ -55,7 +55,7 @@ def assert_both_formats(checkpoint: Any, out: Path) -> None:
 
 @pytest.mark.exhaustive
 def test_a_replicated_model_has_its_own_names_and_the_buffers_of_rank_0(warm: Warm, shm: Path, tmp_path: Path) -> None:
-    checkpoint = keepstep.load(folder := trained(warm, shm, tmp_path, "replicated"))
+    checkpoint = keepstep.load(folder := train_and_store(warm, shm, tmp_path, "replicated"))
     assert (checkpoint.step, checkpoint.parts) == (3, ("model", "optimizer"))
     assert_both_formats(checkpoint, tmp_path)
     net = nn.Sequential(nn.Linear(5, 5), nn.BatchNorm1d(5), nn.Linear(5, 5), nn.Linear(5, 1))
@@ -76,14 +76,14 @@ def test_a_replicated_model_has_its_own_names_and_the_buffers_of_rank_0(warm: Wa
 
 @pytest.mark.slow
 def test_shards_are_joined(warm: Warm, shm: Path, tmp_path: Path) -> None:
-    checkpoint = keepstep.load(trained(warm, shm, tmp_path, "sharded"))
+    checkpoint = keepstep.load(train_and_store(warm, shm, tmp_path, "sharded"))
     with pytest.warns(UserWarning, match="2 values of model differ between the ranks, such as 1.running_mean"):
         assert_both_formats(checkpoint, tmp_path)
 
 
 @pytest.mark.slow
 def test_each_stage_can_be_read(warm: Warm, shm: Path, tmp_path: Path) -> None:
-    folder = trained(warm, shm, tmp_path, "stages", ranks=1, step=6)
+    folder = train_and_store(warm, shm, tmp_path, "stages", ranks=1, step=6)
     assert_expected(keepstep.load(folder).read(), tmp_path, "stage2")
     assert_expected(dict(keepstep.load(folder, stage=1).items()), tmp_path, "stage1")
     with pytest.raises(StateError, match="stage: this checkpoint has stages 1 to 2, not 3"):
@@ -92,7 +92,7 @@ def test_each_stage_can_be_read(warm: Warm, shm: Path, tmp_path: Path) -> None:
 
 @pytest.mark.exhaustive
 def test_from_pretrained_reads_the_model_of_a_trainer(warm_trainers: Warm, shm: Path, tmp_path: Path) -> None:
-    keepstep.load(trained(warm_trainers, shm, tmp_path, "transformers")).export(tmp_path / "pretrained")
+    keepstep.load(train_and_store(warm_trainers, shm, tmp_path, "transformers")).export(tmp_path / "pretrained")
     warm_trainers.alone("train_exported.py from_pretrained", tmp_path, OUT=str(tmp_path))
     assert_expected(torch.load(tmp_path / "expected-pretrained.pt"), tmp_path)
 
@@ -109,7 +109,7 @@ def test_what_ranks_hold_in_different_ways_is_joined(shm: Path, tmp_path: Path) 
         }
         for rank in range(2)
     ]
-    folder = saved(shm, tmp_path, *models)
+    folder = store_models(shm, tmp_path, *models)
     with pytest.warns(UserWarning, match="1 values of model differ between the ranks, such as own"):
         found = keepstep.load(folder).read()
     both = {"columns": whole, "zero": {0: 0, 1: 1}, "layer1": np.zeros((0, 2)), "note": ["same", 1]}
@@ -135,24 +135,24 @@ def test_what_ranks_hold_in_different_ways_is_joined(shm: Path, tmp_path: Path) 
 def test_a_failed_export_leaves_the_old_file(shm: Path, tmp_path: Path, model: Any, words: str) -> None:
     (target := tmp_path / "old.safetensors").write_text("old")
     with pytest.raises(StateError, match=words):
-        keepstep.load(saved(shm, tmp_path, model)).export(target)
+        keepstep.load(store_models(shm, tmp_path, model)).export(target)
     assert (target.read_text(), sorted(path.name for path in tmp_path.iterdir())) == ("old", ["old.safetensors", "storage"])
 
 
 def test_the_format_peft_needs_an_adapter(shm: Path, tmp_path: Path) -> None:
     with pytest.raises(StateError, match="one active LoRA adapter"):
-        keepstep.load(saved(shm, tmp_path, {"weight": np.ones(2)})).export(tmp_path / "adapter", format="peft")
+        keepstep.load(store_models(shm, tmp_path, {"weight": np.ones(2)})).export(tmp_path / "adapter", format="peft")
 
 
 def test_an_export_that_from_pretrained_would_ignore_has_a_warning(shm: Path, tmp_path: Path) -> None:
     with pytest.warns(UserWarning, match="this is a PEFT model"):
-        keepstep.load(saved(shm, tmp_path, {"base_model.model.fc.lora_A.default.weight": np.ones(2)})).export(
+        keepstep.load(store_models(shm, tmp_path, {"base_model.model.fc.lora_A.default.weight": np.ones(2)})).export(
             tmp_path / "model.safetensors"
         )
 
 
 def test_damage_is_never_read(shm: Path, tmp_path: Path) -> None:
-    folder = saved(shm, tmp_path, {"w": torch.ones(9000)})
+    folder = store_models(shm, tmp_path, {"w": torch.ones(9000)})
     data = b"".join(stream_archive(folder)[1])
     (tar := tmp_path / "a.tar").write_bytes(data)
     assert keepstep.load(tar).read()["w"].sum() == 9000
@@ -172,7 +172,7 @@ def test_damage_is_never_read(shm: Path, tmp_path: Path) -> None:
 def test_memory_depends_on_the_largest_tensor(shm: Path, tmp_path: Path, format: str) -> None:
     half, largest = torch.ones(256, 1024), 2 << 20
     models = [{f"w{i}": make_sharded_node((512, 1024), ["S(0)"], (256 * rank, 0), half) for i in range(16)} for rank in range(2)]
-    checkpoint = keepstep.load(saved(shm, tmp_path, *models))
+    checkpoint = keepstep.load(store_models(shm, tmp_path, *models))
     checkpoint.export(tmp_path / "imports", format=format)
     tracemalloc.start()  # it sees the memory of NumPy, which holds each tensor that we read
     try:

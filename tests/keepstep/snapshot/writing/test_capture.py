@@ -18,7 +18,7 @@ from keepstep.snapshot.layout import BLOCK, LARGE
 from keepstep.snapshot.writing.plan import TreeOutline
 from keepstep.state.tree import encode_scalars, fill_skeleton, flatten_tree, unflatten_tree
 from tests.keepstep.restored import round_trip
-from tests.keepstep.snapshot.random_trees import keys, same, trees
+from tests.keepstep.snapshot.random_trees import keys, trees, trees_identical
 
 
 def outline(tree: Any) -> TreeOutline:
@@ -61,8 +61,8 @@ def test_an_outline_reads_what_flatten_would_or_nothing(data: st.DataObject) -> 
         assert (skeleton, [form(leaf) for _, leaf in leaves]) != (known[0], [form(leaf) for _, leaf in known[1]])
         return
     assert [id(array) for array in read[0]] == [id(leaf) for _, leaf in leaves]
-    assert same(unflatten_tree(filled(flatten_tree(first, "", [])[0], read[1]), read[0]), second)
-    assert same(unflatten_tree(filled(skeleton, scalars), read[0]), second)
+    assert trees_identical(unflatten_tree(filled(flatten_tree(first, "", [])[0], read[1]), read[0]), second)
+    assert trees_identical(unflatten_tree(filled(skeleton, scalars), read[0]), second)
 
 
 def filled(skeleton: Any, scalars: list[Any]) -> Any:
@@ -123,4 +123,4 @@ def test_arrays_with_any_layout_in_memory_come_back() -> None:
     arrays = {name: make() for name, make in ARRAYS.items()}
     restored = round_trip(arrays)
     for name, array in arrays.items():
-        assert same(restored[name], array.detach().resolve_neg().contiguous() if torch.is_tensor(array) else array), name
+        assert trees_identical(restored[name], array.detach().resolve_neg().contiguous() if torch.is_tensor(array) else array), name

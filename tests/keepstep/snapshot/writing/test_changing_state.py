@@ -19,7 +19,7 @@ from keepstep.snapshot.slots import list_snapshots
 from keepstep.snapshot.writing.writer import SnapshotWriter
 from keepstep.state.tree import StateError
 from tests.keepstep.restored import read_snapshot
-from tests.keepstep.snapshot.random_trees import same
+from tests.keepstep.snapshot.random_trees import trees_identical
 
 
 class Training:
@@ -47,10 +47,10 @@ class Training:
         found = read_snapshot(self.shm, 0, [0], self.step)
         model = found.shared["model"] | found.own["parts"]["model"]
         plain = {key: value.detach() for key, value in self.model.state_dict().items()}
-        assert same({key: model[key] for key in plain}, dict(plain))
+        assert trees_identical({key: model[key] for key in plain}, dict(plain))
         assert len(model) == len(plain)
-        assert same(found.shared["optimizer"], self.optimizer.state_dict())
-        assert same(found.own["parts"]["extra"], self.extra)
+        assert trees_identical(found.shared["optimizer"], self.optimizer.state_dict())
+        assert trees_identical(found.own["parts"]["extra"], self.extra)
 
 
 @pytest.mark.slow
@@ -162,8 +162,8 @@ def test_every_change_of_a_sharded_state_is_in_the_next_snapshot(shm: Path) -> N
         writer.write(step, shared, own.tree(), pin=False)
         found = read_snapshot(shm, 0, [0], step)
         saved = found.shared["model"] | found.own["parts"]["model"]
-        assert same(sorted(saved.items()), sorted(with_nodes(model.state_dict()).items()))
-        assert same(found.shared["optimizer"], with_nodes(optimizer.state_dict()))
+        assert trees_identical(sorted(saved.items()), sorted(with_nodes(model.state_dict()).items()))
+        assert trees_identical(found.shared["optimizer"], with_nodes(optimizer.state_dict()))
 
     for change in changes:
         change()

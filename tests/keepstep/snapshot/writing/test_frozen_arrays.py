@@ -20,11 +20,11 @@ from keepstep.snapshot.writing.writer import SnapshotWriter
 from tests.keepstep.restored import read_snapshot
 
 LAYERS = 6
-BASE = {f"shared/base{i}" for i in range(LAYERS)}
-CHANGES = LAYERS * LARGE  # bytes
+BASE_PATHS = {f"shared/base{i}" for i in range(LAYERS)}
+ADAPTER_BYTES = LAYERS * LARGE
 
 
-class Adapted:
+class AdapterTraining:
     """A rank whose large frozen weights alternate with small ones that train."""
 
     def __init__(self, shm: Path) -> None:
@@ -55,36 +55,36 @@ class Adapted:
 
 
 def test_frozen_arrays_are_not_written_again_even_after_a_restart(shm: Path) -> None:
-    rank = Adapted(shm)
-    assert rank.train() > 10 * CHANGES
-    assert rank.train(2) == CHANGES
-    assert rank.frozen_paths() == BASE
+    rank = AdapterTraining(shm)
+    assert rank.train() > 10 * ADAPTER_BYTES
+    assert rank.train(2) == ADAPTER_BYTES
+    assert rank.frozen_paths() == BASE_PATHS
     rank.restart()
-    assert rank.train() == CHANGES
-    assert rank.frozen_paths() == BASE
+    assert rank.train() == ADAPTER_BYTES
+    assert rank.frozen_paths() == BASE_PATHS
 
 
 @pytest.mark.parametrize("row", [0, 300, 599])  # at its ends, an array shares blocks with others
 def test_a_hidden_change_of_one_element_is_saved_without_a_new_layout(shm: Path, row: int) -> None:
-    rank = Adapted(shm)
+    rank = AdapterTraining(shm)
     rank.train(3)
     rank.state["base2"].data[row, 7] += 1
-    assert rank.train() <= CHANGES + BLOCK
-    assert rank.frozen_paths() == BASE - {"shared/base2"}
+    assert rank.train() <= ADAPTER_BYTES + BLOCK
+    assert rank.frozen_paths() == BASE_PATHS - {"shared/base2"}
     rank.train(3)
-    assert (rank.frozen_paths(), rank.writer.shape_changes) == (BASE - {"shared/base2"}, 1)
+    assert (rank.frozen_paths(), rank.writer.shape_changes) == (BASE_PATHS - {"shared/base2"}, 1)
 
 
 @pytest.mark.parametrize("at", [20, 5 * BLOCK])  # in the list of arrays, and in a frozen one
 def test_the_next_snapshot_repairs_a_flipped_bit(shm: Path, at: int) -> None:
-    rank = Adapted(shm)
+    rank = AdapterTraining(shm)
     rank.train(4)
     with slot_path(shm, 0, 0).open("r+b") as file:
         byte = file.read()[HEADER + at]
         file.seek(HEADER + at)
         file.write(bytes([byte ^ 1]))
     rank.train(2)
-    assert rank.frozen_paths() == BASE
+    assert rank.frozen_paths() == BASE_PATHS
 
 
 @pytest.mark.parametrize("make", [torch.rand, np.random.default_rng(0).random])

@@ -44,6 +44,7 @@ class Rank:
 
 @pytest.fixture
 def rank(shm: Path) -> Rank:
+    """A ``RoundVerdict`` has three steps: safe (with parity), agreed (on all ranks), and the next that may become safe."""
     return Rank(shm)
 
 

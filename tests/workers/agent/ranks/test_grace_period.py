@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from keepstep.system.process_tree import list_descendants
-from tests.keepstep.launcher.launcher_process import lives, wait_end
+from tests.keepstep.launcher.launcher_process import is_alive, wait_end
 from tests.workers.local_ranks import ranked
 from workers.evidence.stacks import take_stacks
 from workers.policy.diagnosis.hang_proof import GroupSilence, judge_hang
@@ -50,7 +50,7 @@ async def test_only_the_main_process_of_each_rank_is_signaled_and_its_helpers_en
     assert [(r.exit_code, r.signaled_by_us) for r in reports] == [(0, True), (0, True)]
     assert judge_failure(reports) is None
     assert len(helpers) == 2
-    assert all(wait_end(pid) or not lives(pid) for pid in helpers)
+    assert all(wait_end(pid) or not is_alive(pid) for pid in helpers)
 
 
 LOADER = """
@@ -92,4 +92,4 @@ async def test_a_data_loader_process_that_hangs_is_named_and_ends_with_its_rank(
     assert f"it waits for its data loader process {children[0]}" in verdict.evidence
     assert why in verdict.evidence
     assert len(children) == 2
-    assert all(wait_end(pid) or not lives(pid) for pid in children)
+    assert all(wait_end(pid) or not is_alive(pid) for pid in children)
