@@ -56,10 +56,10 @@ def cut_power(system: System, victim: Step) -> None:
 
 def cut_links(system: System, hosts: tuple[int, ...], seconds: float) -> None:
     for host in hosts:
-        system.hosts.cut(host)
+        system.hosts.cut_network(host)
     time.sleep(seconds)
     for host in hosts:
-        system.hosts.mend(host)
+        system.hosts.restore_network(host)
 
 
 def kill_head(system: System, victim: Step) -> None:

@@ -14,8 +14,8 @@ import psutil
 
 from benchmarks.bad_month.progress import Progress
 from benchmarks.bad_month.schedule import RANKS
-from tests.cluster.conftest import FINAL, Job
-from tests.cluster.deployed import Deployed
+from tests.cluster.conftest import FINAL_STATES, Job
+from tests.cluster.deployed import PostgresS3Cluster
 from tests.cluster.hosts import NETWORK, Hosts
 
 HEAD, WORKERS = 1, tuple(range(2, RANKS + 3))  # one is free
@@ -110,7 +110,7 @@ class KeepStep(System):
     head_unit, worker_unit = "keepstep-server", "keepstep-node"
 
     def start(self) -> None:
-        self._server = Deployed(self.hosts, len(WORKERS))
+        self._server = PostgresS3Cluster(self.hosts, len(WORKERS))
         self._server.install()
         self._notifications: list[str] = []
         target = {"name": "owner", "project": "*", "url": _receive_webhooks(self._notifications)}
@@ -125,8 +125,8 @@ class KeepStep(System):
         )
 
     def intervene(self) -> None:
-        self._server.forgive_nodes()
-        if self._job.get()["state"] in FINAL:
+        self._server.clear_node_conditions()
+        if self._job.get()["state"] in FINAL_STATES:
             self._job = Job(self._server, self._server.post(f"/jobs/{self._job.id}/retry").raise_for_status().json()["id"])
         elif not self.progress.await_new_steps(1, 60):
             super().intervene()

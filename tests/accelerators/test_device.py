@@ -15,7 +15,11 @@ from tests.keepstep.warm import Warm
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("chosen", "devices"), [({}, ["sim:0", "sim:1"]), ({"CHOSEN": "5"}, ["sim:0", "sim:0"])])
+@pytest.mark.parametrize(
+    ("chosen", "devices"),
+    [({}, ["sim:0", "sim:1"]), ({"CHOSEN": "5"}, ["sim:0", "sim:0"])],
+    ids=["KeepStep chooses", "the script sets CUDA_VISIBLE_DEVICES"],
+)
 def test_a_script_may_choose_its_gpu(simulated: Warm, shm: Path, chosen: dict[str, str], devices: list[str]) -> None:
     assert [rank["device="] for rank in simulated.run(shm, 2, f"{PROGRAMS}/use_gpus.py keepstep", [0, 0], **GIVEN_TWO | chosen)] == devices
 

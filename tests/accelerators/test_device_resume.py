@@ -20,11 +20,11 @@ from tests.keepstep.warm import Warm
 pytestmark = pytest.mark.slow
 
 
-def after(step: int) -> dict[str, Any]:
+def restore_from_memory(step: int) -> dict[str, Any]:
     return {"step": step, "source": "memory"}
 
 
-def on_cpu(program: str, shm: Path, step: int | None, monkeypatch: pytest.MonkeyPatch) -> dict[str, Any]:
+def run_on_cpu(program: str, shm: Path, step: int | None, monkeypatch: pytest.MonkeyPatch) -> dict[str, Any]:
     """Run a program in this process, which has no accelerator, and return its variables."""
     monkeypatch.setattr(keepstep, "start", lambda: torch_run(shm, step))
     return runpy.run_path(f"{PROGRAMS}/{program}")
@@ -34,7 +34,7 @@ def test_every_case_resumes_bit_for_bit(simulated: Warm, shm: Path) -> None:
     program = f"{PROGRAMS}/resume_cases.py"
     undisturbed = simulated.run(shm, 2, program, [0, 0])
     simulated.run(shm, 2, f"{program} kill", [-signal.SIGKILL] * 2)
-    resumed = simulated.run(shm, 2, program, [0, 0], after(4))
+    resumed = simulated.run(shm, 2, program, [0, 0], restore_from_memory(4))
     assert [rank["moved="] for rank in resumed] == ["[]", "[]"]
     assert resumed == undisturbed
 
@@ -43,7 +43,7 @@ def test_a_new_rank_gets_its_own_device_and_random_numbers(simulated: Warm, shm:
     program = f"{PROGRAMS}/device_draws.py"
     simulated.run(shm, 1, program, [0])
     folder, restore = staged(shm, store_checkpoint(shm, tmp_path, 1, 1), 1, 2)
-    (alone,) = simulated.run(shm, 1, program, [0], after(1))
+    (alone,) = simulated.run(shm, 1, program, [0], restore_from_memory(1))
     old, new = simulated.run(folder, 2, program, [0, 0], restore)
     assert alone["drawn="] == old["drawn="] != new["drawn="]
     assert (new["given="], new["new="]) == ("sim:1 4", "sim:1")
@@ -53,16 +53,18 @@ def test_state_moves_from_a_device_to_a_cpu_and_back(simulated: Warm, shm: Path,
     monkeypatch.setenv("KEEPSTEP_STAGE", "moves")  # this process has another command
     simulated.run(shm, 1, f"{PROGRAMS}/device_draws.py", [0], KEEPSTEP_STAGE="moves")
     assert keepstep.load(store_checkpoint(shm, tmp_path, 1, 1)).read("state")["new"].tolist() == [1, 1]
-    assert on_cpu("device_draws.py", shm, 1, monkeypatch)["state"]["given"].tolist() == [1] * 4
-    assert simulated.run(shm, 1, f"{PROGRAMS}/device_draws.py", [0], after(2), KEEPSTEP_STAGE="moves")[0]["given="] == "sim:0 6"
+    assert run_on_cpu("device_draws.py", shm, 1, monkeypatch)["state"]["given"].tolist() == [1] * 4
+    assert (
+        simulated.run(shm, 1, f"{PROGRAMS}/device_draws.py", [0], restore_from_memory(2), KEEPSTEP_STAGE="moves")[0]["given="] == "sim:0 6"
+    )
 
 
 def test_attributes_come_back_on_the_device_or_on_a_cpu(simulated: Warm, shm: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("KEEPSTEP_STAGE", "moves")  # this process has another command
     simulated.run(shm, 1, f"{PROGRAMS}/device_attributes.py", [0], KEEPSTEP_STAGE="moves")
-    (rank,) = simulated.run(shm, 1, f"{PROGRAMS}/device_attributes.py", [0], after(1), KEEPSTEP_STAGE="moves")
+    (rank,) = simulated.run(shm, 1, f"{PROGRAMS}/device_attributes.py", [0], restore_from_memory(1), KEEPSTEP_STAGE="moves")
     assert rank == {"in_place=": "True", "found=": "sim:0 [2.0, 2.0] [('sim:0', 1.0), ('sim:0', 2.0)]"}
-    callback = on_cpu("device_attributes.py", shm, 2, monkeypatch)["callback"]
+    callback = run_on_cpu("device_attributes.py", shm, 2, monkeypatch)["callback"]
     assert (callback.device.type, [one.tolist()[0] for one in callback.history]) == ("cpu", [1, 2, 4])
 
 

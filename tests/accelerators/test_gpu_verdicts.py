@@ -28,32 +28,39 @@ from workers.policy.model.states import Training
 from workers.policy.recovery.node_faults import LATE_FAULT_S
 
 RECORDED = Path(__file__).parent / "recorded"
+# The class and the cause of a verdict.
 HARDWARE, NETWORK = ("infrastructure", "hardware"), ("infrastructure", "network")
 USER, MEMORY, UNKNOWN = ("user_error", "exception"), ("out_of_memory", "exception"), ("unknown", "exception")
-FRAMES = "frame #1: <unknown function> + 0x1a (0x7f00 in libtorch_cuda.so)\n" * 500
+CPP_FRAMES = "frame #1: <unknown function> + 0x1a (0x7f00 in libtorch_cuda.so)\n" * 500
 ECC = "CUDA error: uncorrectable ECC error encountered"
 ASSERTION = "Indexing.cu:1553: indexSelect: block: [4,0,0], thread: [96,0,0] Assertion `srcIndex < srcSelectDimSize` failed."
 NCCL = "NCCL error in: NCCLUtils.cpp:92, {}, NCCL version 2.30.7\nncclError: It failed.\nLast error:\n{}"
-AS_PRINTED = {texts.CUDA: "CUDA error: ", texts.HIP: "HIP error: ", texts.NCCL: "NCCL error: ", texts.ROCR: "Fault by GPU node-2 "}
-ROWS = {AS_PRINTED.get(source, "") + row.text: row for vendor in VENDORS for source in vendor.errors for row in source.texts}
+MESSAGE_PREFIXES = {texts.CUDA: "CUDA error: ", texts.HIP: "HIP error: ", texts.NCCL: "NCCL error: ", texts.ROCR: "Fault by GPU node-2 "}
+KNOWN_ERRORS = {MESSAGE_PREFIXES.get(source, "") + row.text: row for vendor in VENDORS for source in vendor.errors for row in source.texts}
 
 
-def printing(output: str, code: int = -6, number: int = 1, piece: int = 4096, **changes: object) -> RankReport:
+def rank_that_printed(output: str, code: int = -6, number: int = 1, chunk_bytes: int = 4096, **changes: object) -> RankReport:
     """Return a rank that printed ``output`` and ended."""
     words, data = FatalLineBuffer(), output.encode()
-    for at in range(0, len(data), piece):
-        words.feed(data[at : at + piece], NOW)
+    for at in range(0, len(data), chunk_bytes):
+        words.feed(data[at : at + chunk_bytes], NOW)
     return ended(number, code, last_words=words.find_failure_lines(NOW, None), tail="\n".join(output.splitlines()[-50:]), **changes)
 
 
-def aborted(message: str) -> str:
-    return (RECORDED / "ecc.txt").read_text().replace(ECC, message) + FRAMES
+def watchdog_output(message: str) -> str:
+    """Return what a rank prints when NCCL's watchdog aborts it with ``message``."""
+    return (RECORDED / "ecc.txt").read_text().replace(ECC, message) + CPP_FRAMES
 
 
-def endings(message: str) -> list[RankReport]:
+def reports_for_each_ending(message: str) -> list[RankReport]:
     raised = error("RuntimeError", message)
-    behind_shell = f"Traceback (most recent call last):\n[rank1]: RuntimeError: {message}\n{FRAMES}"
-    return [ended(1, 1, error=raised), printing(aborted(message)), printing(aborted(message), error=raised), printing(behind_shell, 1)]
+    behind_shell = f"Traceback (most recent call last):\n[rank1]: RuntimeError: {message}\n{CPP_FRAMES}"
+    return [
+        ended(1, 1, error=raised),
+        rank_that_printed(watchdog_output(message)),
+        rank_that_printed(watchdog_output(message), error=raised),
+        rank_that_printed(behind_shell, 1),
+    ]
 
 
 def class_of(*ranks: RankReport) -> tuple[str, str]:
@@ -61,9 +68,9 @@ def class_of(*ranks: RankReport) -> tuple[str, str]:
     return verdict.kind, verdict.cause
 
 
-@pytest.mark.parametrize(("message", "row"), ROWS.items(), ids=ROWS)
-def test_each_row_counts_however_the_rank_ends(message: str, row: ErrorText) -> None:
-    for report in endings(f"{message} (more)"):
+@pytest.mark.parametrize(("message", "row"), KNOWN_ERRORS.items(), ids=KNOWN_ERRORS)
+def test_each_known_error_gets_its_class_however_the_rank_ends(message: str, row: ErrorText) -> None:
+    for report in reports_for_each_ending(f"{message} (more)"):
         assert class_of(report) == MEANINGS[row.fault][:2]
         assert is_secondary_failure(report) == (row.fault in (GpuFault.LOST_PEER, GpuFault.TIMEOUT))
         assert row.text in judge_failure([report]).excerpt
@@ -83,15 +90,15 @@ def test_each_row_counts_however_the_rank_ends(message: str, row: ErrorText) -> 
         (NCCL.format("invalid usage", "Duplicate GPU detected : rank 0 and rank 1 both on CUDA device 1000"), USER),
     ],
 )
-def test_the_most_telling_part_of_a_message_counts(message: str, expected: tuple[str, str]) -> None:
-    reports = endings(message)
+def test_the_most_specific_part_of_a_message_decides_its_class(message: str, expected: tuple[str, str]) -> None:
+    reports = reports_for_each_ending(message)
     assert {class_of(report) for report in reports} == {expected}
     assert len({judge_failure([report]).signature for report in reports}) == 1 or expected == MEMORY
 
 
-@pytest.mark.parametrize("piece", [7, 100_000])
+@pytest.mark.parametrize("chunk_bytes", [7, 100_000])
 @pytest.mark.parametrize(
-    ("name", "code", "expected", "waited", "words"),
+    ("name", "code", "expected", "is_secondary", "words"),
     [
         ("ecc", -6, HARDWARE, False, f'rank 1 failed with "{ECC}"'),
         ("assert", -6, USER, False, "CUDA error: device-side assert triggered"),
@@ -100,56 +107,77 @@ def test_the_most_telling_part_of_a_message_counts(message: str, expected: tuple
         ("system-error", 1, NETWORK, False, "unhandled system error"),
     ],
 )
-def test_recorded_output(name: str, code: int, expected: tuple[str, str], waited: bool, words: str, piece: int) -> None:
-    report = printing((RECORDED / f"{name}.txt").read_text(), code, piece=piece)
-    assert (class_of(report), is_secondary_failure(report)) == (expected, waited)
+def test_recorded_pytorch_output_gets_its_class_and_evidence(
+    name: str, code: int, expected: tuple[str, str], is_secondary: bool, words: str, chunk_bytes: int
+) -> None:
+    report = rank_that_printed((RECORDED / f"{name}.txt").read_text(), code, chunk_bytes=chunk_bytes)
+    assert (class_of(report), is_secondary_failure(report)) == (expected, is_secondary)
     assert words in judge_failure([report]).evidence
 
 
 PAGE_FAULT = "Memory access fault by GPU node-1 (Agent handle: 0x5) on address 0x7. Reason: Page not present or supervisor privilege.\n"
 GPU_HANG = "\r 41%|###| 366/903HW Exception by GPU node-9 (Agent handle: 0x6) reason :GPU Hang\n"
 SHM_FULL = NCCL.format("unhandled system error", "Error while creating shared memory segment, error: No space left on device (28)")
-BUG = error("ValueError", "bad sample")
-WRAPPED = ErrorReport("RuntimeError", "failed", f"torch.AcceleratorError: {ECC}\n\nRuntimeError: failed", "a.py:1")
+USER_BUG = error("ValueError", "bad sample")
+WRAPPED_ECC = ErrorReport("RuntimeError", "failed", f"torch.AcceleratorError: {ECC}\n\nRuntimeError: failed", "a.py:1")
 CASES = {
-    "an AMD GPU hangs": (printing(GPU_HANG), HARDWARE),
-    "it hangs after a kernel's page fault": (printing(PAGE_FAULT + GPU_HANG), USER),
+    "an AMD GPU hangs": (rank_that_printed(GPU_HANG), HARDWARE),
+    "an AMD GPU hangs after a kernel's page fault": (rank_that_printed(PAGE_FAULT + GPU_HANG), USER),
     "cuBLAS fails after an assert": (
-        printing(ASSERTION, 1, error=error("RuntimeError", "CUDA error: CUBLAS_STATUS_NOT_INITIALIZED")),
+        rank_that_printed(ASSERTION, 1, error=error("RuntimeError", "CUDA error: CUBLAS_STATUS_NOT_INITIALIZED")),
         USER,
     ),
     "another backend error": (ended(1, 1, error=error("torch.distributed.DistBackendError", "communicator was aborted")), UNKNOWN),
     "NCCL finds /dev/shm full": (ended(1, 1, error=error("DistBackendError", SHM_FULL)), ("disk_full", "disk_full")),
-    "the script wraps the error": (ended(1, 1, error=WRAPPED), HARDWARE),
-    "its source has the words": (ended(1, 1, error=replace(BUG, traceback=f"    expect('{ECC}')\nValueError: bad sample")), USER),
-    "it handled a lack of memory": (ended(1, 1, error=replace(BUG, traceback="RuntimeError: CUDA error: out of memory\nValueError")), USER),
-    "its own error has common words": (ended(1, 1, error=error("OSError", "/data/cuda/x: unknown error")), USER),
-    "it prints the words": (printing(f"we retry after {ECC}\n", 1), ("user_error", "exit_code")),
-    "it prints them and aborts": (printing(f"we retry after {ECC}\n"), ("infrastructure", "signal")),
-    "an abort follows its bug": (printing(aborted("NCCL error: unhandled system error"), error=BUG), USER),
-    "a broken GPU causes its error": (printing(aborted(ECC), error=BUG), HARDWARE),
-    "JAX aborts it": (ended(1, -6, error=BUG, tail=ABORTED_BY_JAX), ("infrastructure", "signal")),
-    "it is killed": (printing(aborted(ECC), -9, error=error("RuntimeError", ECC)), ("infrastructure", "signal")),
-    "it has no GPUs": (ended(1, 1, error=error("RuntimeError", "No CUDA GPUs are available")), USER),
+    "the script wraps the error": (ended(1, 1, error=WRAPPED_ECC), HARDWARE),
+    "a source line in the traceback quotes an ECC error": (
+        ended(1, 1, error=replace(USER_BUG, traceback=f"    expect('{ECC}')\nValueError: bad sample")),
+        USER,
+    ),
+    "a bug follows a handled out-of-memory error": (
+        ended(1, 1, error=replace(USER_BUG, traceback="RuntimeError: CUDA error: out of memory\nValueError")),
+        USER,
+    ),
+    "the script's error only resembles a CUDA error": (ended(1, 1, error=error("OSError", "/data/cuda/x: unknown error")), USER),
+    "the script logs an ECC error and exits": (rank_that_printed(f"we retry after {ECC}\n", 1), ("user_error", "exit_code")),
+    "the script logs an ECC error and aborts": (rank_that_printed(f"we retry after {ECC}\n"), ("infrastructure", "signal")),
+    "an NCCL abort follows the script's bug": (
+        rank_that_printed(watchdog_output("NCCL error: unhandled system error"), error=USER_BUG),
+        USER,
+    ),
+    "an ECC error causes the script's exception": (rank_that_printed(watchdog_output(ECC), error=USER_BUG), HARDWARE),
+    "JAX aborts the rank": (ended(1, -6, error=USER_BUG, tail=ABORTED_BY_JAX), ("infrastructure", "signal")),
+    "SIGKILL follows an ECC error": (
+        rank_that_printed(watchdog_output(ECC), -9, error=error("RuntimeError", ECC)),
+        ("infrastructure", "signal"),
+    ),
+    "the job has no GPUs": (ended(1, 1, error=error("RuntimeError", "No CUDA GPUs are available")), USER),
 }
 
 
 @pytest.mark.parametrize(("report", "expected"), CASES.values(), ids=CASES)
-def test_what_decides(report: RankReport, expected: tuple[str, str]) -> None:
+def test_mixed_or_misleading_evidence_gets_the_class_of_the_root_cause(report: RankReport, expected: tuple[str, str]) -> None:
     assert class_of(report) == expected
 
 
 @pytest.mark.parametrize("message", ["NCCL error: unhandled system error", "Watchdog caught collective operation timeout", PEER_GONE])
 def test_a_rank_that_ends_first_because_of_another_is_not_blamed(message: str) -> None:
-    assert judge_failure([printing(aborted(message), number=0, at=NOW - 5), printing(aborted(ECC))]).rank == 1
+    assert (
+        judge_failure([rank_that_printed(watchdog_output(message), number=0, at=NOW - 5), rank_that_printed(watchdog_output(ECC))]).rank
+        == 1
+    )
 
 
 def test_the_excerpt_has_the_message_and_the_assertion() -> None:
-    verdict = judge_failure([printing(f"{ASSERTION}\n" * 900 + aborted("CUDA error: device-side assert triggered"))])
+    verdict = judge_failure([rank_that_printed(f"{ASSERTION}\n" * 900 + watchdog_output("CUDA error: device-side assert triggered"))])
     assert (verdict.excerpt.count(ASSERTION), "assert triggered" in verdict.excerpt, "frame #" in verdict.excerpt) == (1, True, False)
 
 
-@pytest.mark.parametrize(("failed_s", "step_s", "counts"), [(5, None, True), (5, 0.1, True), (5, 3, False), (100, None, False)])
+@pytest.mark.parametrize(
+    ("failed_s", "step_s", "counts"),
+    [(5, None, True), (5, 0.1, True), (5, 3, False), (100, None, False)],
+    ids=["fails soon after the line", "a step ends right after the line", "a step ends 3 s after the line", "fails long after the line"],
+)
 def test_a_line_that_the_rank_survived_does_not_count(failed_s: float, step_s: float | None, counts: bool) -> None:
     words = FatalLineBuffer()
     words.feed(f"RuntimeError: {ECC}{'!' * 100_000}\n".encode(), NOW)

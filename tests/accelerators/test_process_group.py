@@ -26,7 +26,7 @@ def test_the_flight_recorder_proves_the_hang_of_a_script_without_keepstep(tmp_pa
 
 
 @pytest.mark.parametrize(("line", "interface"), [("NCCL_SOCKET_IFNAME=ib0", None), ("#NCCL_SOCKET_IFNAME=ib0", "=lo")])
-def test_the_interface_in_a_file_of_nccl_wins(tmp_path: Path, line: str, interface: str | None) -> None:
+def test_an_interface_in_nccl_conf_is_not_overridden(tmp_path: Path, line: str, interface: str | None) -> None:
     async def variables() -> dict[str, str]:
         one = Ranked(tmp_path, "", 1, env={"NCCL_CONF_FILE": "nccl.conf"})
         (one.work / "nccl.conf").write_text(f"NCCL_DEBUG=WARN\n{line}\n")

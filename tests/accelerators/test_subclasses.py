@@ -22,7 +22,7 @@ from tests.keepstep.local_runs import staged, store_checkpoint
 from tests.keepstep.warm import Warm
 
 
-def module(values: torch.Tensor, codes: int) -> torch.nn.Module:
+def module_with_subclasses(values: torch.Tensor, codes: int) -> torch.nn.Module:
     made = torch.nn.Module()
     made.weight = torch.nn.Parameter(Wrapped(values))
     made.register_buffer("packed", Quantized(torch.full((2,), codes, dtype=torch.int8), values[:1].clone()))
@@ -30,8 +30,8 @@ def module(values: torch.Tensor, codes: int) -> torch.nn.Module:
 
 
 def test_a_module_gets_every_bit_back_and_an_export_has_the_plain_tensors(shm: Path, tmp_path: Path) -> None:
-    run, fresh = torch_run(shm), module(torch.ones(2), 0)
-    run.restore(model=module(torch.tensor([0.5, 2.0]), 7))
+    run, fresh = torch_run(shm), module_with_subclasses(torch.ones(2), 0)
+    run.restore(model=module_with_subclasses(torch.tensor([0.5, 2.0]), 7))
     run.step()
     with pytest.warns(CheckpointWarning, match=r"2 values of model were tensor subclasses, such as weight \(Wrapped\)"):
         exported = load_file(keepstep.load(store_checkpoint(shm, tmp_path, 1, 1)).export(tmp_path))

@@ -20,11 +20,11 @@ pytestmark = pytest.mark.slow
 KILLED = -9
 
 
-def report(simulated: Warm, shm: Path, case: str, code: int, every: int = 100) -> dict[str, str]:
+def run_late_metrics(simulated: Warm, shm: Path, case: str, code: int, every: int = 100) -> dict[str, str]:
     return simulated.run(shm, 1, f"{PROGRAMS}/late_metrics.py {case}", [code], KEEPSTEP_SNAPSHOT_EVERY=str(every))[0]
 
 
-def history(simulated: Warm, shm: Path) -> list[tuple[float, str, float, float]]:
+def metric_history(simulated: Warm, shm: Path) -> list[tuple[float, str, float, float]]:
     """Return (step, name, value, time) of all values in the last run's buffer."""
     data = NodeFiles(shm).metrics(simulated.generation).read_bytes()
     names = [name.decode() for (name,) in NAME.iter_unpack(data[HEADER.size : VALUES_AT])]
@@ -52,13 +52,13 @@ def test_a_copy_in_the_background_skips_frozen_tensors_and_gets_over_a_damaged_o
     assert (rank["downloads="], rank["in_background="]) == ("1 1 1 1 0 0 1 0 0 0", "True")
 
 
-@pytest.mark.parametrize(("case", "pieces"), [("", "1"), ("hurried", "16")])
+@pytest.mark.parametrize(("case", "pieces"), [("", "1"), ("hurried", "16")], ids=["no update waits", "an update waits"])
 def test_a_download_leaves_gaps_until_the_update_waits_for_it(simulated: Warm, shm: Path, case: str, pieces: str) -> None:
     (rank,) = simulated.run(shm, 1, f"{PROGRAMS}/download_in_pieces.py {case}", [0], KEEPSTEP_BACKGROUND_MB="0")
     assert rank["pieces="] == pieces
 
 
-@pytest.mark.parametrize("case", ["", "side"])
+@pytest.mark.parametrize("case", ["", "side"], ids=["default stream", "side stream"])
 def test_only_the_updates_stream_waits_for_a_copy_in_the_background(simulated: Warm, shm: Path, case: str) -> None:
     rank = train_in_background(simulated, shm, case)
     assert rank["kept="] == "1 2 3 4 5 6 7"
@@ -66,7 +66,7 @@ def test_only_the_updates_stream_waits_for_a_copy_in_the_background(simulated: W
 
 
 @pytest.mark.exhaustive
-def test_without_that_wait_the_update_races_with_the_copy(simulated: Warm, shm: Path) -> None:
+def test_an_update_that_does_not_wait_races_with_the_background_copy(simulated: Warm, shm: Path) -> None:
     train_in_background(simulated, shm, "unguarded", code=1)
     assert "StreamRace" in simulated.text(0)
 
@@ -89,15 +89,15 @@ def test_a_failed_script_gives_up_a_copy_on_a_stuck_device(simulated: Warm, shm:
 
 
 def test_all_kinds_of_metrics_keep_their_step_and_time(simulated: Warm, shm: Path) -> None:
-    between = float(report(simulated, shm, "kinds", 0)["between="])
+    between = float(run_late_metrics(simulated, shm, "kinds", 0)["between="])
     second = {"graph": 9, "half": 0.25, "whole": 2**40 + 1, "flag": 1, "partial": 7, "host": 5, "rate": 0.5}
     expected = [*((2, name, value, True) for name, value in second.items()), (3, "rate", 0.25, False), (4, "side", 8, False)]
-    assert [(*row, at <= between) for *row, at in history(simulated, shm)] == expected
+    assert [(*row, at <= between) for *row, at in metric_history(simulated, shm)] == expected
 
 
 @pytest.mark.exhaustive
 def test_bad_metrics_raise_at_the_call(simulated: Warm, shm: Path) -> None:
-    report(simulated, shm, "errors", 0)
+    run_late_metrics(simulated, shm, "errors", 0)
 
 
 @pytest.mark.exhaustive
@@ -113,18 +113,18 @@ def test_bad_metrics_raise_at_the_call(simulated: Warm, shm: Path) -> None:
         ("is_killed", KILLED, 5),
     ],
 )
-def test_the_history_has_no_gap(simulated: Warm, shm: Path, case: str, code: int, every: int) -> None:
-    report(simulated, shm, case, code, every)
-    found = [(step, value) for step, _, value, _ in history(simulated, shm)]
+def test_the_metric_history_has_no_gap_however_the_script_ends(simulated: Warm, shm: Path, case: str, code: int, every: int) -> None:
+    run_late_metrics(simulated, shm, case, code, every)
+    found = [(step, value) for step, _, value, _ in metric_history(simulated, shm)]
     assert found == [(step, step) for step in range(1, 6)]
 
 
 def test_a_failed_script_does_not_wait_for_a_stuck_device(simulated: Warm, shm: Path) -> None:
-    report(simulated, shm, "fails_on_a_stuck_device", 1)
+    run_late_metrics(simulated, shm, "fails_on_a_stuck_device", 1)
     assert StatusPage.open(NodeFiles(shm).status_page(0)).read().metrics == {}
 
 
 def test_a_snapshot_knows_that_its_last_steps_were_not_finite(simulated: Warm, shm: Path) -> None:
-    report(simulated, shm, "diverges", KILLED, every=5)
+    run_late_metrics(simulated, shm, "diverges", KILLED, every=5)
     assert read_snapshot(shm, 0, [0], 5).own["nonfinite_since"] == 3
     assert StatusPage.open(NodeFiles(shm).status_page(0)).read().nonfinite_since == 3

@@ -35,7 +35,7 @@ from workers.system.processes import AGENT_MARK, SHARED
 SCRIPTS = Path(__file__).parent / "scripts"
 ROUND_STEPS = 30  # on several nodes, short steps get no snapshot during a round; one lost step is usual
 EXAMPLES = Path(__file__).parents[2] / "examples"
-FINAL = ("SUCCEEDED", "FAILED", "CANCELLED")
+FINAL_STATES = ("SUCCEEDED", "FAILED", "CANCELLED")
 KEEPSTEP = str(Path(sys.executable).with_name("keepstep"))
 AS_MODULE = (sys.executable, "-P", "-m", "keepstep.cli.main")  # the environments for stacks and CUDA have no such script
 # Otherwise each restart of a server or node starts monitors, which check their nodes and import all frameworks.
@@ -102,15 +102,15 @@ class Server:
         assert self.process is not None
         if self.process.poll() is not None:
             self.up()
-        jobs = [Job(self, job["id"]) for job in self.get("/jobs")["items"] if job["state"] not in FINAL]
+        jobs = [Job(self, job["id"]) for job in self.get("/jobs")["items"] if job["state"] not in FINAL_STATES]
         for job in jobs:
             self.post(f"/jobs/{job.id}/cancel", {"force": True})
         for job in jobs:
             job.wait()
         wait_for("all nodes are back", lambda: [node["state"] for node in self.get("/nodes")["items"]] == ["READY"] * self.nodes)
-        self.forgive_nodes()
+        self.clear_node_conditions()
 
-    def forgive_nodes(self) -> None:
+    def clear_node_conditions(self) -> None:
         """Without this, KeepStep would cordon a node that failed in the jobs of two tests."""
         for node in self.get("/nodes")["items"]:
             if node["conditions"]:
@@ -168,22 +168,23 @@ class Server:
         assert response.status_code == 201, response.text
         return Job(self, response.json()["id"])
 
-    def script(self, name: str, fault: str = "", **spec: Any) -> Job:
+    def submit_script(self, name: str, fault: str = "", **spec: Any) -> Job:
         """Submit one of ``scripts``. By default it has two ranks on one node, so one launcher is enough."""
         env = {"FAULT": fault, "OMP_NUM_THREADS": "1"} | spec.pop("env", {})
         resources = {"nodes": 1, "processes_per_node": 2} | spec.pop("resources", {})
         return self.submit({"train.py": (SCRIPTS / f"{name}.py").read_text()}, env=env, resources=resources, **spec)
 
-    def counting(self, **spec: Any) -> Job:
-        return self.script("counts", framework="plain", checkpoint={}, **spec)
+    def submit_counter(self, **spec: Any) -> Job:
+        """Submit a job without a framework that prints steps until ``let_finish``."""
+        return self.submit_script("counts", framework="plain", checkpoint={}, **spec)
 
-    def training(self, **spec: Any) -> Job:
+    def submit_training(self, **spec: Any) -> Job:
         """One rank on each of two nodes; a snapshot after every step."""
         checkpoint = {"snapshot_every_steps": 1} | spec.pop("checkpoint", {})
         resources = {"nodes": 2, "processes_per_node": 1} | spec.pop("resources", {})
-        return self.script("trains", checkpoint=checkpoint, resources=resources, **spec)
+        return self.submit_script("trains", checkpoint=checkpoint, resources=resources, **spec)
 
-    def example(self, name: str, command: list[str], **spec: Any) -> Job:
+    def submit_example(self, name: str, command: list[str], **spec: Any) -> Job:
         folder = EXAMPLES / name
         files = {str(p.relative_to(folder)): p.read_text() for p in folder.rglob("*") if p.suffix == ".py"}
         return self.submit(files, command=command, env={"OMP_NUM_THREADS": "1"}, name=name.replace("_", "-"), **spec)
@@ -213,7 +214,7 @@ class Job:
         return [event["message"] for event in events if event["reason"] == reason and part in event["message"]]
 
     def wait(self, limit_s: float = 90.0) -> dict[str, Any]:
-        return wait_for(f"{self.id} is final", lambda: (job := self.get())["state"] in FINAL and job, limit_s)
+        return wait_for(f"{self.id} is final", lambda: (job := self.get())["state"] in FINAL_STATES and job, limit_s)
 
     def wait_state(self, state: str, limit_s: float = 60.0) -> dict[str, Any]:
         return wait_for(f"{self.id} is {state}", lambda: (job := self.get())["state"] == state and job, limit_s)
@@ -225,14 +226,14 @@ class Job:
         """End a script that runs until the file ``enough`` exists."""
         (self.home / "work" / "enough").touch()
 
-    def recovered(self, count: int, limit_s: float = 60.0) -> dict[str, Any]:
+    def wait_recovered(self, count: int, limit_s: float = 60.0) -> dict[str, Any]:
         """Return the newest incident, once the job has recovered from ``count`` of them."""
 
-        def behind() -> Any:
+        def newest_if_all_recovered() -> Any:
             done = [i for i in self.items("incidents") if i["recovery_seconds"]]
             return len(done) == count and done[-1]
 
-        return wait_for(f"recovery {count}", behind, limit_s)
+        return wait_for(f"recovery {count}", newest_if_all_recovered, limit_s)
 
     def pid(self, rank: int) -> int:
         return wait_for("a pid", lambda: next((r["pid"] for r in self.items("ranks") if r["rank"] == rank and r["ended_at"] is None), None))
@@ -245,8 +246,8 @@ class Job:
     def steps(self, rank: int) -> list[int]:
         return [int(n) for n in re.findall(r"^step=(\d+) ", self.log(rank), re.M)]
 
-    def noted(self, rank: int) -> list[int]:
-        """Steps that a rank of ``training`` made."""
+    def recorded_steps(self, rank: int) -> list[int]:
+        """Return the steps that a rank of ``submit_training`` wrote to its file, with repeats."""
         return [int(line) for line in (self.home / "work" / f"steps-{rank}").read_text().splitlines()]
 
     def processes(self) -> list[int]:
@@ -304,15 +305,15 @@ class Job:
         return found
 
 
-def weights(job: Job) -> str:
-    """Of the trained network."""
+def weights_hash(job: Job) -> str:
+    """Return the hash of the final weights, which rank 0 printed."""
     found = re.findall(r"^weights=(\w{64})$", job.log(0), re.M)
     assert len(set(found)) == 1
     return str(found[0])
 
 
 @contextmanager
-def running(state_dir: Path, nodes: int = 2, gpus: int = 0, **settings: str) -> Iterator[Server]:
+def running_server(state_dir: Path, nodes: int = 2, gpus: int = 0, **settings: str) -> Iterator[Server]:
     """A server that is up, with a cluster of its own unless the settings name one; afterwards there is neither."""
     state_dir.mkdir(exist_ok=True)
     if not gpus and not (rules := state_dir / "health.toml").exists():  # GPU nodes need a check before their first job
@@ -326,8 +327,8 @@ def running(state_dir: Path, nodes: int = 2, gpus: int = 0, **settings: str) -> 
 
 
 @contextmanager
-def running_for_users(state_dir: Path, nodes: int = 2, **settings: str) -> Iterator[Server]:
-    """Like ``running``, with a Python, a storage and a cache that the Unix users of projects can reach."""
+def running_multiuser_server(state_dir: Path, nodes: int = 2, **settings: str) -> Iterator[Server]:
+    """Like ``running_server``, with a Python, a storage and a cache that the Unix users of projects can reach."""
     (state_dir / "health.toml").write_text(MONITORS_ON_DEMAND)
     with tempfile.TemporaryDirectory(prefix="keepstep-storage-", dir="/tmp") as folder:
         Path(folder).chmod(0o711)
@@ -345,7 +346,7 @@ def running_for_users(state_dir: Path, nodes: int = 2, **settings: str) -> Itera
 
 
 def uses_shared_cluster(item: pytest.Item) -> bool:
-    return "shared" in getattr(item, "fixturenames", ())
+    return "shared_server" in getattr(item, "fixturenames", ())
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
@@ -358,10 +359,10 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 
 
 @pytest.fixture(scope="session")
-def shared(tmp_path_factory: pytest.TempPathFactory, pytestconfig: pytest.Config) -> Iterator[Server]:
+def shared_server(tmp_path_factory: pytest.TempPathFactory, pytestconfig: pytest.Config) -> Iterator[Server]:
     """For fixtures that outlive a test. Tests use ``server``. A core costs 1 per second."""
     with_users = pytestconfig.getoption("--unix-users")
-    start = running_for_users if with_users else running
+    start = running_multiuser_server if with_users else running_server
     with start(tmp_path_factory.mktemp("server"), nodes=3, KEEPSTEP_PRICES='[{"cpu_hour": 3600}]') as server:
         if with_users:
             server.add_submitter("ann", "*")
@@ -379,21 +380,21 @@ def tmp_path(tmp_path: Path, request: pytest.FixtureRequest) -> Path:
 
 
 @pytest.fixture
-def server(shared: Server) -> Iterator[Server]:
+def server(shared_server: Server) -> Iterator[Server]:
     """The shared server with three nodes. A test may kill the server and its nodes, but not the head."""
-    yield shared
+    yield shared_server
     try:
-        shared.reset()
+        shared_server.reset()
     except Exception:  # the next tests must not fail too
-        shared.down(force=True)
-        shared.up()
+        shared_server.down(force=True)
+        shared_server.up()
         raise
 
 
 @pytest.fixture
 def own_server(tmp_path: Path) -> Iterator[Server]:
     """For a test that needs a new cluster."""
-    with running(tmp_path / "state") as server:
+    with running_server(tmp_path / "state") as server:
         yield server
 
 

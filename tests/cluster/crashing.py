@@ -19,11 +19,11 @@ from typing import Any
 from sqlalchemy.engine.default import DefaultDialect
 
 CALLS = ("commit", "placement_group", "actor", "report", "assign", "close", "kill", "remove_placement_group")
-BY_THE_SERVER = ("commit",)
-POINTS = [(moment, call) for call in CALLS for moment in ("before", "after")]
+SERVER_CALLS = ("commit",)
+CRASH_POINTS = [(moment, call) for call in CALLS for moment in ("before", "after")]
 
 
-class Fuse:
+class CrashInjector:
     """Counts down to the end of the server, and of this process. ``calls``: those that are made here."""
 
     def __init__(self, folder: Path, calls: Sequence[str], server: int) -> None:
@@ -31,7 +31,7 @@ class Fuse:
         self._calls, self._server = calls, server
         self._plan: tuple[str, str] | None = None
         self._left = 0
-        self.laid = False  # around Ray's calls
+        self.has_patched_ray = False  # around Ray's calls
 
     def reach(self, moment: str, call: str) -> None:
         with self._lock:
@@ -64,40 +64,40 @@ class Fuse:
         return wrapped
 
 
-def lay(fuse: Fuse) -> None:
+def patch_ray_calls(fuse: CrashInjector) -> None:
     """Ray reads its settings when it is imported, which the driver does once it knows them."""
     from orchestrator.cluster import session
 
     connect = session.connect
 
-    def connect_and_lay(*arguments: Any) -> None:
+    def connect_and_patch(*arguments: Any) -> None:
         connect(*arguments)
         import ray
 
-        if fuse.laid:
+        if fuse.has_patched_ray:
             return
-        fuse.laid = True
+        fuse.has_patched_ray = True
         ray.util.placement_group = fuse.around("placement_group", ray.util.placement_group)
         ray.util.remove_placement_group = fuse.around("remove_placement_group", ray.util.remove_placement_group)
         ray.actor.ActorClass._remote = fuse.around("actor", ray.actor.ActorClass._remote)
         ray.actor.ActorMethod._remote = fuse.around_named(lambda method, *_: method._method_name, ray.actor.ActorMethod._remote)
         ray.kill = fuse.around("kill", ray.kill)
 
-    session.connect = connect_and_lay
+    session.connect = connect_and_patch
 
 
-def drive(folder: Path) -> None:
+def run_driver(folder: Path) -> None:
     from orchestrator.cluster.driver import program as driver
 
-    lay(Fuse(folder, CALLS[len(BY_THE_SERVER) :], os.getppid()))
+    patch_ray_calls(CrashInjector(folder, CALLS[len(SERVER_CALLS) :], os.getppid()))
     driver.main()
 
 
-def serve(folder: Path) -> None:
+def run_server(folder: Path) -> None:
     from keepstep.cli.main import main
     from orchestrator.cluster.driver import client
 
-    fuse = Fuse(folder, BY_THE_SERVER, os.getpid())
+    fuse = CrashInjector(folder, SERVER_CALLS, os.getpid())
     DefaultDialect.do_commit = fuse.around("commit", DefaultDialect.do_commit)  # type: ignore[method-assign]
     client.PROGRAM = [__file__, str(folder), "--driver"]
     main()
@@ -108,6 +108,6 @@ if __name__ == "__main__":
     sys.argv = [program, *rest]
     if rest[0] == "--driver":
         sys.argv = [program, *rest[1:]]
-        drive(Path(folder))
+        run_driver(Path(folder))
     else:
-        serve(Path(folder))
+        run_server(Path(folder))

@@ -23,7 +23,7 @@ HOME = "/var/root"  # /root has the files of the machine that runs the tests
 STATE_DIR = f"{HOME}/.local/state/keepstep"
 
 
-def commands(page: str, heading: str) -> list[str]:
+def documented_commands(page: str, heading: str) -> list[str]:
     """Return the shell commands in a section of a page, one string for each block."""
     section = (ROOT / page).read_text().split(f"\n## {heading}\n")[1].split("\n## ")[0]
     return re.findall(r"^```sh\n(.*?)\n```$", section, re.M | re.S)
@@ -43,7 +43,7 @@ class ReadmeCluster(Server):
         self.hosts = hosts
         self.storage = hosts.shared / "storage"
         self.join_line = ""
-        blocks = [block.replace("10.0.0.1", hosts.address(1)) for block in commands("README.md", "Add machines")]
+        blocks = [block.replace("10.0.0.1", hosts.address(1)) for block in documented_commands("README.md", "Add machines")]
         self._install, self._up, self._join, self.check_and_train = blocks
 
     def install_program(self, number: int) -> None:
@@ -83,7 +83,7 @@ class ReadmeCluster(Server):
             return False
 
 
-class Deployed(ReadmeCluster):
+class PostgresS3Cluster(ReadmeCluster):
     """Machine 1 also has PostgreSQL and an S3 server, and does not train."""
 
     def __init__(self, hosts: Hosts, workers: int) -> None:
@@ -116,9 +116,9 @@ class Deployed(ReadmeCluster):
         self.run(1, f"{start} --unit=postgres {POSTGRES}/postgres -D db -k /tmp")
         self.run(1, f"{start} --unit=s3 /opt/keepstep/bin/moto_server -H {self.hosts.address(1)} -p {S3_PORT}")
         bucket = f"http://{self.hosts.address(1)}:{S3_PORT}/{BUCKET.removeprefix('s3://')}"
-        wait_for("the bucket", lambda: self._made(bucket), 60)
+        wait_for("the bucket", lambda: self._create_bucket(bucket), 60)
 
-    def _made(self, bucket: str) -> bool:
+    def _create_bucket(self, bucket: str) -> bool:
         try:
             return httpx.put(bucket).is_success
         except httpx.HTTPError:

@@ -9,11 +9,11 @@ from typing import Any
 
 import psutil
 
-from tests.cluster.conftest import FINAL, Job, Server, kill, wait_for
+from tests.cluster.conftest import FINAL_STATES, Job, Server, kill, wait_for
 from tests.cluster.inspecting import raylet_of
 
 
-def order(server: Server, verb: str, name: str) -> None:
+def post_node_action(server: Server, verb: str, name: str) -> None:
     answer = server.post(f"/nodes/{name}/{verb}", {"reason": "a test"})
     assert answer.is_success, answer.text
 
@@ -28,7 +28,7 @@ def kill_nodes_of(job: Job, *ranks: int) -> None:
                 send(process)
 
 
-def send(job: Job, rank: int, number: signal.Signals) -> None:
+def signal_rank(job: Job, rank: int, number: signal.Signals) -> None:
     """A signal to a rank that lives, whatever recovery is under way."""
 
     def sent() -> bool:
@@ -38,26 +38,27 @@ def send(job: Job, rank: int, number: signal.Signals) -> None:
                 os.kill(living["pid"], number)
             except ProcessLookupError:  # it has just been ended; the next one is on its way
                 return False
-        return bool(ranks) or job.get()["state"] in FINAL
+        return bool(ranks) or job.get()["state"] in FINAL_STATES
 
     wait_for(f"signal {number.name} to rank {rank}", sent)
 
 
-def inject(job: Job, fault: str, rank: int) -> None:
+def inject_fault(job: Job, fault: str, rank: int) -> None:
     match fault:
         case "kill":
-            send(job, rank, signal.SIGKILL)
+            signal_rank(job, rank, signal.SIGKILL)
         case "both":
             for each in (0, 1):
-                send(job, each, signal.SIGKILL)
+                signal_rank(job, each, signal.SIGKILL)
         case "stop":
-            send(job, rank, signal.SIGSTOP)
+            signal_rank(job, rank, signal.SIGSTOP)
         case "coordinator":
             for pid in job.actors("Coordinator"):
                 kill(pid)
 
 
-def verb(server: Server, job_id: str, name: str, status: int = 200, body: Any = None) -> dict[str, Any]:
+def post_job_action(server: Server, job_id: str, name: str, status: int = 200, body: Any = None) -> dict[str, Any]:
+    """Post an action such as suspend or cancel, and assert the response's status."""
     answer = server.post(f"/jobs/{job_id}/{name}", body)
     assert answer.status_code == status, answer.text
     return dict(answer.json())

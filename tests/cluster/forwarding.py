@@ -16,10 +16,10 @@ import httpx
 from tests.cluster.conftest import KEEPSTEP, Job, Server, wait_for
 
 SECRET = "a-very-secret-value"
-SMALL = {"project": "vision", "framework": "plain", "checkpoint": {}, "resources": {"nodes": 1}}
+SMALL_JOB = {"project": "vision", "framework": "plain", "checkpoint": {}, "resources": {"nodes": 1}}
 
 
-def variables_of(site: Server, token: str) -> dict[str, str]:
+def client_env(site: Server, token: str) -> dict[str, str]:
     return os.environ | {"KEEPSTEP_SERVER": str(site.http.base_url), "KEEPSTEP_TOKEN": token}
 
 
@@ -49,6 +49,6 @@ def fetch(url: str) -> bytes | None:
 
 def serve_files(site: Server, port: int) -> Job:
     files = {"page": SECRET, "large": os.urandom(300_000).hex()}
-    job = site.submit(files, command=["python", "-m", "http.server", str(port)], secrets={"KEY": SECRET}, **SMALL)
+    job = site.submit(files, command=["python", "-m", "http.server", str(port)], secrets={"KEY": SECRET}, **SMALL_JOB)
     wait_for("the job's server", lambda: fetch(f"http://127.0.0.1:{port}/page"))
     return job

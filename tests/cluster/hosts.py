@@ -177,10 +177,10 @@ class Hosts:
                     found.append(process)
         return found
 
-    def cut(self, number: int) -> None:
+    def cut_network(self, number: int) -> None:
         run("ip", "link", "set", f"{self._name}v{number}", "down")
 
-    def mend(self, number: int) -> None:
+    def restore_network(self, number: int) -> None:
         run("ip", "link", "set", f"{self._name}v{number}", "up")
 
     @contextmanager

@@ -26,7 +26,7 @@ def ray_view(record: Path) -> dict[str, Any]:
     return view
 
 
-def listening(server: Server) -> Iterator[tuple[str, int, psutil.Process]]:
+def listening_ports(server: Server) -> Iterator[tuple[str, int, psutil.Process]]:
     """(address, port, process) of the server's own processes and those of its cluster."""
     assert server.process is not None
     cluster = f"KEEPSTEP_CLUSTER={server.cluster_id()}"
@@ -47,6 +47,6 @@ def raylet_of(pid: int) -> int:
 def assert_no_gap(job: Job, last: int) -> None:
     """Every rank made every step; one may be there twice where it was done again."""
     for rank in (0, 1):
-        steps = job.noted(rank)
+        steps = job.recorded_steps(rank)
         assert set(steps) == set(range(1, last + 1))
         assert all(b - a == 1 or b <= a for a, b in pairwise(steps))

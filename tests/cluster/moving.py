@@ -10,10 +10,10 @@ from keepstep.data import Batches
 from tests.cluster.conftest import ROUND_STEPS, Job, Server, wait_for
 
 
-def moving(server: Server, resources: dict[str, int], **spec: Any) -> Job:
+def start_movable_job(server: Server, resources: dict[str, int], **spec: Any) -> Job:
     """Start the job and wait for some steps. It writes no checkpoint before its end, so its state can only come from memory."""
     checkpoint = {"snapshot_every_steps": 1, "every_steps": 10**6} | spec.pop("checkpoint", {})
-    job = server.script("moves", resources={"processes_per_node": 1} | resources, checkpoint=checkpoint, **spec)
+    job = server.submit_script("moves", resources={"processes_per_node": 1} | resources, checkpoint=checkpoint, **spec)
     job.wait_step(5, 180)
     return job
 
@@ -30,24 +30,24 @@ def wait_event(job: Job, reason: str, part: str = "", count: int = 1, limit_s: f
     return job.messages(reason, part)[count - 1]
 
 
-def curve(job: Job) -> list[tuple[int, float]]:
+def loss_curve(job: Job) -> list[tuple[int, float]]:
     items = job.server.get(f"/jobs/{job.id}/metrics", names="loss", points=10_000)["items"]
     return [(step, value) for metric in items for step, _, value, _, _ in metric["points"]]
 
 
-def expected(first: int, last: int) -> list[tuple[int, float]]:
+def expected_loss_curve(first: int, last: int) -> list[tuple[int, float]]:
     """Return the loss that the scripts ``moves`` and ``measures`` report for these steps."""
     return [(step, 2 * step) for step in range(first, last + 1)]
 
 
-def assert_replaced(job: Job, count: int, node_id: str) -> None:
-    incident = job.recovered(count, 120)
+def assert_node_replaced(job: Job, count: int, node_id: str) -> None:
+    incident = job.wait_recovered(count, 120)
     assert (incident["cause"], incident["blamed_node"]) == ("node_lost", node_id)
     assert (incident["action"], incident["restored_from"]) == ("replace_node", "peer")
     assert incident["lost_steps"] <= ROUND_STEPS
 
 
-def finish(job: Job, attempts: int = 1) -> int:
+def finish_and_check_samples(job: Job, attempts: int = 1) -> int:
     """End the training, and return its last step. Every step must have used exactly the samples of an undisturbed one."""
     job.let_finish()
     ended = job.wait(120)
@@ -63,10 +63,10 @@ def finish(job: Job, attempts: int = 1) -> int:
     return int(ended["step"])
 
 
-def assert_undisturbed(job: Job, attempts: int = 1) -> None:
+def finish_and_check_weights(job: Job, attempts: int = 1) -> None:
     """End the training. Its weights must equal, bit for bit, those of the same number of steps without any fault."""
-    steps, resources = finish(job, attempts), job.get()["spec"]["resources"]
+    steps, resources = finish_and_check_samples(job, attempts), job.get()["spec"]["resources"]
     ranks = {"nodes": 1, "processes_per_node": resources["nodes"] * resources["processes_per_node"]}
-    plain = moving(job.server, ranks, env={"STEPS": str(steps), "STEP_S": "0"})
+    plain = start_movable_job(job.server, ranks, env={"STEPS": str(steps), "STEP_S": "0"})
     assert (plain.wait(120)["state"], plain.items("incidents")) == ("SUCCEEDED", [])
     assert (job.home / "work" / "weights").read_text() == (plain.home / "work" / "weights").read_text()

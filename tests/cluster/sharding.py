@@ -10,20 +10,20 @@ from pathlib import Path
 from typing import Any
 
 from keepstep.snapshot.slots import WRITING, read_header
-from tests.cluster.conftest import FINAL, Job, Server, wait_for
+from tests.cluster.conftest import FINAL_STATES, Job, Server, wait_for
 
-MOMENT_S = 90  # for a moment to come
+MOMENT_TIMEOUT_S = 90  # for a moment to come
 RECOVERY_S = 400
 
 Kill = Callable[[Job, int], None]  # hits a rank, or what stands above it
 
 
-def sharded(server: Server, nodes: int, shard_mb: int, **spec: Any) -> Job:
+def start_sharded_job(server: Server, nodes: int, shard_mb: int, **spec: Any) -> Job:
     """Start the job with one rank on each node, and wait for some steps. By default, its state can only come from memory."""
     resources = {"nodes": nodes, "processes_per_node": 1} | spec.pop("resources", {})
     env = {"SHARD_MB": str(shard_mb)} | spec.pop("env", {})
     spec = {"checkpoint": {"snapshot_every_steps": 1, "every_steps": 10**6}, "restart": {"max_infrastructure": 1000}} | spec
-    job = server.script("shards", resources=resources, env=env, **spec)
+    job = server.submit_script("shards", resources=resources, env=env, **spec)
     job.wait_step(5, RECOVERY_S)
     return job
 
@@ -45,7 +45,7 @@ def undisturbed_digests(server: Server, ended: dict[str, Any]) -> set[str]:
     """Repeat the training of an ended job on one node, without any fault, and return its digests."""
     env = {"SHARD_MB": ended["spec"]["env"]["SHARD_MB"], "STEPS": str(ended["step"]), "STEP_S": "0"}
     resources = {"nodes": 1, "processes_per_node": ended["world_size"]}
-    plain = server.script("shards", resources=resources, env=env, checkpoint={"snapshot_every_steps": 10**6, "every_steps": 10**6})
+    plain = server.submit_script("shards", resources=resources, env=env, checkpoint={"snapshot_every_steps": 10**6, "every_steps": 10**6})
     outcome = (plain.wait(3600)["state"], [incident["evidence"] for incident in plain.items("incidents")])
     assert outcome == ("SUCCEEDED", []), outcome
     return digests(plain)
@@ -57,7 +57,7 @@ def assert_exact(job: Job) -> None:
     assert digests(job) == undisturbed_digests(job.server, ended)
 
 
-def folders(job: Job) -> list[Path]:
+def shm_folders(job: Job) -> list[Path]:
     """Return the job's shared memory on each of its nodes, as seen from this machine."""
     found = {}
     for pid in job.processes():
@@ -67,14 +67,14 @@ def folders(job: Job) -> list[Path]:
     return list(found.values())
 
 
-def _is_filling(nodes: list[Path]) -> bool:
+def _is_writing_snapshot(nodes: list[Path]) -> bool:
     with suppress(OSError):
         return any((header := read_header(slot)) and header.state == WRITING for node in nodes for slot in node.glob("snap-*"))
     return False
 
 
 def _await(check: Callable[[], Any]) -> bool:
-    deadline = time.monotonic() + MOMENT_S
+    deadline = time.monotonic() + MOMENT_TIMEOUT_S
     while not check():
         if time.monotonic() > deadline:
             return False
@@ -82,19 +82,19 @@ def _await(check: Callable[[], Any]) -> bool:
     return True
 
 
-def _copy(job: Job) -> bool:
-    nodes = folders(job)
-    return _await(lambda: _is_filling(nodes))
+def _await_snapshot_copy(job: Job) -> bool:
+    nodes = shm_folders(job)
+    return _await(lambda: _is_writing_snapshot(nodes))
 
 
-def _transfer(job: Job) -> bool:
-    nodes = folders(job)
-    came = _await(lambda: _is_filling(nodes)) and _await(lambda: not _is_filling(nodes))
+def _await_peer_transfer(job: Job) -> bool:
+    nodes = shm_folders(job)
+    came = _await(lambda: _is_writing_snapshot(nodes)) and _await(lambda: not _is_writing_snapshot(nodes))
     time.sleep(0.03)
     return came
 
 
-def _checkpoint(job: Job) -> bool:
+def _await_checkpoint_write(job: Job) -> bool:
     def writes() -> bool:
         with suppress(OSError):
             return any((job.home / "checkpoints").glob("*/*.part"))
@@ -103,28 +103,33 @@ def _checkpoint(job: Job) -> bool:
     return _await(writes)
 
 
-def _rebuild(job: Job, before: set[str]) -> bool:
-    return _await(lambda: _is_filling([node for node in folders(job) if node.name not in before]))
+def _await_rebuild(job: Job, before: set[str]) -> bool:
+    return _await(lambda: _is_writing_snapshot([node for node in shm_folders(job) if node.name not in before]))
 
 
 def wait_until_recovered(job: Job) -> None:
     best = job.get()["best_step"]
-    wait_for("new steps", lambda: (now := job.get())["state"] in FINAL or now["best_step"] >= best + 3, RECOVERY_S)
-    assert job.get()["state"] not in FINAL, job.get()["message"]
+    wait_for("new steps", lambda: (now := job.get())["state"] in FINAL_STATES or now["best_step"] >= best + 3, RECOVERY_S)
+    assert job.get()["state"] not in FINAL_STATES, job.get()["message"]
 
 
 def kill_at_random(job: Job, kills: Mapping[str, Kill], count: int, seed: int, repair: Callable[[], None]) -> None:
     """Hit the job ``count`` times. ``kills`` has one named "node". ``repair`` brings lost nodes back."""
     chance, ranks = random.Random(seed), job.get()["world_size"]
-    moments = {"copy": _copy, "transfer": _transfer, "checkpoint": _checkpoint, "any": lambda _: not time.sleep(chance.random())}
+    moments = {
+        "copy": _await_snapshot_copy,
+        "transfer": _await_peer_transfer,
+        "checkpoint": _await_checkpoint_write,
+        "any": lambda _: not time.sleep(chance.random()),
+    }
     done = 0
     while done < count:
         what, moment, rank = chance.choice(list(kills)), chance.choice([*moments, "rebuild"]), chance.randrange(ranks)
         known = len(job.items("incidents"))
         if moment == "rebuild":
-            before = {node.name for node in folders(job) if any(node.glob("snap-*"))}  # without the spare
+            before = {node.name for node in shm_folders(job) if any(node.glob("snap-*"))}  # without the spare
             kills["node"](job, chance.randrange(ranks))
-            came, done = _rebuild(job, before), done + 1
+            came, done = _await_rebuild(job, before), done + 1
         else:
             came = moments[moment](job)
         kills[what](job, rank)

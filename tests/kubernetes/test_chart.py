@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.cluster.conftest import Job, wait_for
-from tests.cluster.sharding import assert_exact, sharded, wait_until_recovered
+from tests.cluster.sharding import assert_exact, start_sharded_job, wait_until_recovered
 from tests.kubernetes.cluster import Kubernetes
 from tests.kubernetes.release import MEMORY_GB, SERVER_POD, WAIT_S, Release, installed
 
@@ -130,7 +130,7 @@ def test_a_submitters_sharded_job_survives_all_faults(kubernetes: Kubernetes, tm
 
         secrets = {"KEY": "needs the same key after the upgrade"}
         checkpoint = {"snapshot_every_steps": 1, "every_steps": 20}
-        job = sharded(release, nodes=2, shard_mb=1, project="vision", secrets=secrets, checkpoint=checkpoint)
+        job = start_sharded_job(release, nodes=2, shard_mb=1, project="vision", secrets=secrets, checkpoint=checkpoint)
         survive(release, job, evict_worker, most_lost=0)
         survive(release, job, kill_worker, most_lost=1)
         survive(release, job, kill_head, most_lost=40)  # it goes back to its checkpoint

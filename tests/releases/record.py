@@ -14,7 +14,7 @@ from hashlib import sha256
 from pathlib import Path
 from typing import Any
 
-from tests.cluster.conftest import KEEPSTEP, Job, Server, running, wait_for
+from tests.cluster.conftest import KEEPSTEP, Job, Server, running_server, wait_for
 
 HERE = Path(__file__).parent
 RELEASES = sorted(folder for folder in HERE.iterdir() if (folder / "backup.db").exists())
@@ -40,10 +40,10 @@ def train(server: Server, name: str, env: dict[str, str] | None = None) -> Job:
 
 def record(folder: Path) -> None:
     """Record a job that survived a kill and succeeded, and its twin, suspended in the middle."""
-    with running(STATE, nodes=1, KEEPSTEP_SECRETS_KEY=KEY) as server:
+    with running_server(STATE, nodes=1, KEEPSTEP_SECRETS_KEY=KEY) as server:
         finished = train(server, "finished")
         server.post(f"/jobs/{finished.id}/drills", {"fault": "kill", "rank": 1}).raise_for_status()
-        finished.recovered(1)
+        finished.wait_recovered(1)
         (finished.home / "work" / "hurry").touch()
         assert finished.wait()["state"] == "SUCCEEDED"
         suspended = train(server, "suspended")

@@ -57,11 +57,11 @@ def test_an_engine_resumes_exactly_and_can_be_exported(runs: ShardedRuns, option
 
 
 @pytest.mark.parametrize("options", ["critic", "critic orig", "critic synced", "critic orig synced"])
-def test_fsdp_with_optimizers_whose_windows_differ(runs: ShardedRuns, options: str) -> None:
+def test_fsdp_resumes_exactly_if_its_optimizers_accumulate_differently(runs: ShardedRuns, options: str) -> None:
     runs.assert_exact(options, {5: 3})
 
 
-def test_a_window_that_the_engine_does_not_count(runs: ShardedRuns) -> None:
+def test_manual_gradient_accumulation_resumes_exactly(runs: ShardedRuns) -> None:
     runs.assert_exact("zero2 by_hand", {7: 6})
 
 
@@ -71,7 +71,7 @@ def test_a_change_to_a_gathered_copy_warns(runs: ShardedRuns) -> None:
 
 
 @pytest.mark.parametrize("options", ["zero2 bf16 stages", "zero3 stages"])
-def test_the_model_of_an_earlier_stage_is_a_part(runs: ShardedRuns, options: str) -> None:
+def test_a_later_stage_resumes_exactly_with_the_model_of_an_earlier_one(runs: ShardedRuns, options: str) -> None:
     straight = runs.run(options)
     runs.run(f"{options} kill:17", code=-9)
     resumed = runs.run(options, after=17)
@@ -98,12 +98,12 @@ def test_a_state_that_would_be_misread_is_refused(runs: ShardedRuns, options: st
 
 
 @pytest.mark.parametrize("options", ["zero2", "zero3 all_parts"])
-def test_a_changed_rate_wins(runs: ShardedRuns, options: str) -> None:
+def test_a_changed_learning_rate_overrides_the_saved_one(runs: ShardedRuns, options: str) -> None:
     runs.run(f"{options} kill:4", code=-9)
     assert float(runs.run(f"{options} new_rate", after=4)["rate="]) == pytest.approx(0.002 * 0.7**4)
 
 
-def kills_for(options: str) -> dict[int, int]:
+def resume_step_by_kill_step(options: str) -> dict[int, int]:
     return {7: 6} if options.startswith("accelerate") else {4: 4, 6: 6}
 
 
@@ -122,8 +122,8 @@ def kills_for(options: str) -> dict[int, int]:
         "trl zero3 dpo syncs",
     ],
 )
-def test_under_a_trainer(launcher: Warm, shm: Path, tmp_path: Path, options: str) -> None:
-    ShardedRuns(launcher, shm, tmp_path, "train_sharded_trainers.py").assert_exact(options, kills_for(options))
+def test_deepspeed_and_trl_resume_exactly_under_a_trainer(launcher: Warm, shm: Path, tmp_path: Path, options: str) -> None:
+    ShardedRuns(launcher, shm, tmp_path, "train_sharded_trainers.py").assert_exact(options, resume_step_by_kill_step(options))
 
 
 @pytest.mark.parametrize(("sharding", "shards"), [("fsdp2", "*.distcp"), ("zero2", "*_optim_states.pt")])
@@ -154,8 +154,8 @@ def simulated(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Warm]:
 @pytest.mark.parametrize(
     "options", ["transformers fsdp1", "transformers fsdp2", "accelerate fsdp2", "trl fsdp2", "trl fsdp1 dpo", "trl fsdp2 dpo syncs"]
 )
-def test_fsdp_on_the_simulated_device(simulated: Warm, shm: Path, tmp_path: Path, options: str) -> None:
-    ShardedRuns(simulated, shm, tmp_path, "train_sharded_trainers.py").assert_exact(options, kills_for(options))
+def test_fsdp_resumes_exactly_on_the_simulated_device(simulated: Warm, shm: Path, tmp_path: Path, options: str) -> None:
+    ShardedRuns(simulated, shm, tmp_path, "train_sharded_trainers.py").assert_exact(options, resume_step_by_kill_step(options))
 
 
 def test_ranks_gather_a_reference_model_alike_if_one_skips_a_snapshot(simulated: Warm, shm: Path, tmp_path: Path) -> None:

@@ -33,7 +33,7 @@ def numbers(spans: list[tuple[int, int]]) -> Iterator[Any]:
     return ({"n": n} for span in spans for n in range(*span))
 
 
-def source(sizes: list[int]) -> Any:
+def generator_stream(sizes: list[int]) -> Any:
     spans = [*pairwise(accumulate(sizes, initial=0))]
     return datasets.IterableDataset.from_generator(numbers, gen_kwargs={"spans": spans})
 
@@ -57,7 +57,9 @@ def test_restarts_keep_the_librarys_order_without_starting_over(
     capsys: pytest.CaptureFixture[str], sizes: list[int], in_tables: bool, around: Any, buffer: int, epoch: int, ranks: int, steps: int
 ) -> None:
     def build() -> Any:
-        stream = datasets.Dataset.from_dict({"n": range(sum(sizes))}).to_iterable_dataset(len(sizes)) if in_tables else source(sizes)
+        stream = (
+            datasets.Dataset.from_dict({"n": range(sum(sizes))}).to_iterable_dataset(len(sizes)) if in_tables else generator_stream(sizes)
+        )
         for name in (*around[0], None, *around[1]):
             stream = OPERATIONS[name](stream) if name else stream.shuffle(seed=1, buffer_size=buffer)
         (stream := split_dataset_by_node(stream, ranks - 1, ranks)).set_epoch(epoch)
@@ -99,7 +101,7 @@ def test_a_failed_seek_reads_the_stream_again_and_warns() -> None:
 @pytest.mark.parametrize("form", [None, "arrow"])
 def test_a_changed_stream_warns_whatever_its_samples_are(form: str | None, change: dict[str, int]) -> None:
     def build(files: int = 3, buffer_size: int = 20, seed: int = 1) -> Any:
-        return source([200] * files).shuffle(seed=seed, buffer_size=buffer_size).with_format(form)
+        return generator_stream([200] * files).shuffle(seed=seed, buffer_size=buffer_size).with_format(form)
 
     warnings: list[str] = []
     (exact := ExactStream(build(**change), warnings.append)).load_state_dict(state_after(build(), 300))
@@ -108,9 +110,9 @@ def test_a_changed_stream_warns_whatever_its_samples_are(form: str | None, chang
 
 
 def test_a_position_is_ignored_after_the_library_has_read_on(capsys: pytest.CaptureFixture[str]) -> None:
-    (plain := source([3000]).shuffle(seed=1, buffer_size=20)).load_state_dict(state_after(plain, 300))
+    (plain := generator_stream([3000]).shuffle(seed=1, buffer_size=20)).load_state_dict(state_after(plain, 300))
     seen = {row["n"] for row in islice(plain, 2000)}
-    (exact := ExactStream(source([3000]).shuffle(seed=1, buffer_size=20))).load_state_dict(plain.state_dict())
+    (exact := ExactStream(generator_stream([3000]).shuffle(seed=1, buffer_size=20))).load_state_dict(plain.state_dict())
     assert (rest := {row["n"] for row in exact})
     assert not rest & seen
     assert "shuffle buffer are skipped" in capsys.readouterr().out
@@ -119,7 +121,7 @@ def test_a_position_is_ignored_after_the_library_has_read_on(capsys: pytest.Capt
 @pytest.mark.parametrize("in_tables", [False, True])
 def test_workers_seek_in_their_own_shards(capfd: pytest.CaptureFixture[str], in_tables: bool) -> None:
     def loader() -> Any:
-        stream = datasets.Dataset.from_dict({"n": range(800)}).to_iterable_dataset(4) if in_tables else source([200] * 4)
+        stream = datasets.Dataset.from_dict({"n": range(800)}).to_iterable_dataset(4) if in_tables else generator_stream([200] * 4)
         stream = OPERATIONS["map"](stream.shuffle(seed=1, buffer_size=20))
         return StatefulDataLoader(ExactStream(stream), 10, collate_fn=list, num_workers=2)
 
@@ -144,14 +146,14 @@ def test_columns_of_any_kind_seek(capsys: pytest.CaptureFixture[str]) -> None:
 
 def test_the_library_loads_our_state_as_it_loads_its_own() -> None:
     def following(state: Any) -> list[Any]:
-        (stream := source([200] * 3).shuffle(seed=1, buffer_size=20)).load_state_dict(state)
+        (stream := generator_stream([200] * 3).shuffle(seed=1, buffer_size=20)).load_state_dict(state)
         return list(stream)
 
-    list(islice(plain := source([200] * 3).shuffle(seed=1, buffer_size=20), 300))
-    assert following(state_after(source([200] * 3).shuffle(seed=1, buffer_size=20), 300)) == following(plain.state_dict())
+    list(islice(plain := generator_stream([200] * 3).shuffle(seed=1, buffer_size=20), 300))
+    assert following(state_after(generator_stream([200] * 3).shuffle(seed=1, buffer_size=20), 300)) == following(plain.state_dict())
 
 
 def test_an_untested_version_reads_the_stream_again(monkeypatch: pytest.MonkeyPatch) -> None:
-    assert can_seek(stream := source([5]).shuffle(seed=1))
+    assert can_seek(stream := generator_stream([5]).shuffle(seed=1))
     monkeypatch.setattr(datasets, "__version__", "5.10.0")
     assert not can_seek(stream)

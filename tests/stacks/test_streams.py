@@ -24,7 +24,8 @@ ROWS = 600
 READS = os.memfd_create("reads")  # a counter in memory would keep the stream from seeking
 
 
-def new_reads() -> int:
+def pop_read_count() -> int:
+    """Return the number of rows tokenized since the last call."""
     count = os.fstat(READS).st_size
     os.ftruncate(READS, os.lseek(READS, 0, os.SEEK_SET))
     return count
@@ -35,23 +36,23 @@ def tokenize(row: dict[str, Any]) -> dict[str, Any]:
     return {"input_ids": [row["n"]] * (1 + row["n"] % 3)}
 
 
-def blocks(rows: dict[str, Any]) -> dict[str, Any]:
+def group_into_blocks(rows: dict[str, Any]) -> dict[str, Any]:
     tokens = [token for row in rows["input_ids"] for token in row]
     return {"input_ids": [tokens[i : i + 3] for i in range(0, len(tokens), 3)]}
 
 
 def without_duplicates(stream: Any) -> Any:
-    is_new = remembering()
+    is_new = make_duplicate_filter()
     return stream.filter(lambda row: is_new(row["input_ids"][0]))
 
 
-def remembering() -> Callable[[int], bool]:
+def make_duplicate_filter() -> Callable[[int], bool]:
     state: Any = {"seen": set()}  # the only duplicates are the last rows, which no check right after a seek would notice
     return lambda n: (key := n % (ROWS - 5)) not in state["seen"] and not state["seen"].add(key)
 
 
 def generated_without_duplicates(_: Any) -> Any:
-    is_new = remembering()
+    is_new = make_duplicate_filter()
 
     def rows(firsts: list[int]) -> Any:
         return ({"n": n} for first in firsts for n in range(first, first + 100) if is_new(n))
@@ -88,15 +89,19 @@ def stream(files: Any) -> Any:
     [
         pytest.param(lambda rows: rows, True, id="map"),
         pytest.param(lambda rows: rows.skip(7).filter(lambda row: row["input_ids"][0] % 5).with_format("torch"), True, id="filter"),
-        pytest.param(lambda rows: rows.map(blocks, batched=True, batch_size=17), True, id="batched"),
+        pytest.param(lambda rows: rows.map(group_into_blocks, batched=True, batch_size=17), True, id="batched"),
         pytest.param(lambda rows: pack_dataset(rows, 4, map_kwargs={"batch_size": 30}), True, id="packed"),
-        pytest.param(lambda rows: pack_dataset(rows, 4, "wrapped", {"batch_size": 30}), True, id="wrapped"),
+        pytest.param(lambda rows: pack_dataset(rows, 4, "wrapped", {"batch_size": 30}), True, id="packed by wrapping"),
         pytest.param(lambda rows: split_dataset_by_node(rows, 1, 4), True, id="split"),
         pytest.param(lambda rows: rows.shuffle(seed=1, buffer_size=30), True, id="shuffled"),
-        pytest.param(lambda rows: rows.shuffle(seed=1, buffer_size=30).map(blocks, batched=True, batch_size=17), True, id="shuffled first"),
+        pytest.param(
+            lambda rows: rows.shuffle(seed=1, buffer_size=30).map(group_into_blocks, batched=True, batch_size=17),
+            True,
+            id="shuffled, then batched",
+        ),
         pytest.param(lambda rows: rows.take(550), False, id="take"),
-        pytest.param(without_duplicates, False, id="remembering"),
-        pytest.param(generated_without_duplicates, False, id="generator"),
+        pytest.param(without_duplicates, False, id="filter with state"),
+        pytest.param(generated_without_duplicates, False, id="generator with state"),
         pytest.param(with_tokenizer, True, id="tokenizer"),
     ],
 )
@@ -104,12 +109,12 @@ def test_many_restarts_give_each_sample_once(stream: Any, build: Callable[[Any],
     expected = [*map(repr, build(stream))]
     found, state, warnings, reads = [], {}, [], []
     for _ in range(12):
-        new_reads()
+        pop_read_count()
         exact = ExactStream(build(stream), warnings.append)
         exact.load_state_dict(state)
         found += map(repr, islice(exact, len(expected) // 11 + 1))
         state = exact.state_dict()
-        reads.append(new_reads())
+        reads.append(pop_read_count())
     assert (found, warnings) == (expected, [])
     assert max(reads) < 330 if seeks else max(reads) >= 550, reads
 
@@ -132,9 +137,9 @@ def test_a_stateful_loader_continues_its_stream(shm: Path, stream: Any, workers:
     data = stream.shuffle(seed=1, buffer_size=10) if shuffled else stream
     epoch = list(StatefulDataLoader(data, 10, collate_fn=list, num_workers=workers))
     found = train(plain_run(shm), data, workers, 51)
-    new_reads()
+    pop_read_count()
     found += train(resumed_run(shm, 51), data, workers, 54)
-    assert new_reads() < 330
+    assert pop_read_count() < 330
     assert found + train(resumed_run(shm, 54), data, workers, 70) == (epoch * 2)[:70]
     assert not note_texts(shm, "StateNotSaved")
 
@@ -161,7 +166,7 @@ def test_a_bare_stream_gets_a_warning_and_refuses_a_resize(shm: Path, stream: An
     assert "would skip or repeat samples" in str(find_indivisible_part({"data": stream}))
 
 
-def test_a_version_without_our_names_gets_a_warning(shm: Path) -> None:
+def test_a_library_version_without_the_private_attributes_gets_a_warning(shm: Path) -> None:
     stream = datasets.Dataset.from_dict({"n": range(8)}).to_iterable_dataset()
     assert can_seek(stream)
     del stream._starting_state_dict

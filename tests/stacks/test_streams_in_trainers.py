@@ -28,7 +28,7 @@ from tests.keepstep.warm import Warm
         ("accelerate stateful workers", 2, [22, 24, 30], False),
     ],
 )
-def test_the_same_batches_follow(
+def test_a_restart_gives_the_same_batches_and_seeks_where_it_can(
     warm_trainers: Warm, shm: Path, tmp_path: Path, args: str, ranks: int, kills: list[int], seeks: bool
 ) -> None:
     reads = reads_of_exact_restart(warm_trainers, shm, tmp_path, ranks, args, kills)

@@ -16,7 +16,7 @@ from workers.policy.diagnosis.gpu_faults import MEANINGS
 from workers.policy.diagnosis.verdict import is_secondary_failure, judge_failure
 
 PACKAGES = Path(find_spec("torch").origin).parents[1]
-FAILING = """
+FAILS_WITH_ERROR_CODE = """
 import ctypes, os, time
 import torch, torch.distributed as dist
 
@@ -37,7 +37,7 @@ try:
 finally:
     time.sleep(100 * pending)
 """
-STARTING = """
+FAILS_TO_START_CUDA = """
 import ctypes, os
 import torch
 
@@ -77,18 +77,18 @@ def test_the_other_texts_are_those_of_the_header_and_of_pytorch() -> None:
 
 
 @pytest.fixture
-def node(stand_in: dict[str, str], monkeypatch: pytest.MonkeyPatch) -> None:
+def gpu_node_env(stand_in: dict[str, str], monkeypatch: pytest.MonkeyPatch) -> None:
     for name, value in (stand_in | {"CUDA_VISIBLE_DEVICES": "4,5"}).items():
         monkeypatch.setenv(name, value)
 
 
-@pytest.mark.usefixtures("node")
+@pytest.mark.usefixtures("gpu_node_env")
 @pytest.mark.parametrize("pending", [False, True])
 def test_each_code_gets_its_class(tmp_path: Path, pending: bool) -> None:
     cases = [(name, row) for name, source in (("cuda", texts.CUDA), ("nccl", texts.NCCL)) for row in source.texts]
     env = {"CASES": " ".join(f"fake_{name}_error={row.code}" for name, row in cases), "PENDING": str(pending)}
     env |= {"TORCH_NCCL_WAIT_TIMEOUT_DUMP_MILSEC": "1", "TORCH_NCCL_DUMP_ON_TIMEOUT": "0", "TORCH_FR_BUFFER_SIZE": "0"}
-    ends = ends_of(FAILING, tmp_path, len(cases), framework="pytorch", strategy="ddp", env=env)
+    ends = ends_of(FAILS_WITH_ERROR_CODE, tmp_path, len(cases), framework="pytorch", strategy="ddp", env=env)
     for (_, row), end in zip(cases, ends, strict=True):
         verdict = judge_failure([end])
         assert (verdict.kind, verdict.cause, verdict.signal) == (*MEANINGS[row.fault][:2], 6 if pending else None), verdict
@@ -96,10 +96,10 @@ def test_each_code_gets_its_class(tmp_path: Path, pending: bool) -> None:
         assert is_secondary_failure(end) == (row.fault in (GpuFault.LOST_PEER, GpuFault.TIMEOUT))
 
 
-@pytest.mark.usefixtures("node")
-def test_cuda_cannot_start(tmp_path: Path) -> None:
+@pytest.mark.usefixtures("gpu_node_env")
+def test_a_failed_cuda_start_is_blamed_on_the_hardware_or_on_an_old_driver(tmp_path: Path) -> None:
     env = {"DRIVER": build_driver(tmp_path)["LD_LIBRARY_PATH"]}
-    *failed, with_own_gpu = ends_of(STARTING, tmp_path, 4, framework="pytorch", strategy="ddp", env=env)
+    *failed, with_own_gpu = ends_of(FAILS_TO_START_CUDA, tmp_path, 4, framework="pytorch", strategy="ddp", env=env)
     with_keepstep, without, too_new = (judge_failure([end]) for end in failed)
     assert (with_keepstep.cause, without.cause, too_new.kind, with_own_gpu.exit_code) == ("hardware", "hardware", "user_error", 0)
     assert "802: system not yet initialized" in without.evidence

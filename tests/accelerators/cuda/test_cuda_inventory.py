@@ -8,7 +8,7 @@ from api.cli.gpu_doctor.checks import DetectedGpu
 from api.cli.gpu_doctor.command import find_gpus
 
 
-def test_it_finds_versions_and_the_visible_gpus(stand_in: dict[str, str], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_doctor_finds_versions_and_the_visible_gpus(stand_in: dict[str, str], monkeypatch: pytest.MonkeyPatch) -> None:
     for name, value in (stand_in | {"CUDA_VISIBLE_DEVICES": "3,1"}).items():
         monkeypatch.setenv(name, value)
     found, gpus = find_gpus()
@@ -16,7 +16,7 @@ def test_it_finds_versions_and_the_visible_gpus(stand_in: dict[str, str], monkey
     assert all(found["versions"][name][0].isdigit() for name in ("torch", "CUDA", "NCCL"))
 
 
-def test_it_says_why_there_is_no_gpu(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_doctor_says_why_there_is_no_gpu(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")
     found, gpus = find_gpus()
     assert gpus == []

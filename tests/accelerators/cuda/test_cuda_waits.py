@@ -26,7 +26,7 @@ def test_a_snapshot_waits_once_for_its_copies(cuda: Warm, shm: Path) -> None:
     check_download(cuda, shm)
 
 
-@pytest.mark.parametrize("case", ["", "side"])
+@pytest.mark.parametrize("case", ["", "side"], ids=["default stream", "side stream"])
 def test_a_large_state_is_copied_in_the_background(cuda: Warm, shm: Path, case: str) -> None:
     assert train_in_background(cuda, shm, case)["kept="] == "1 2 3 4 5 6 7"
     assert COPIES_BLOCK not in cuda.text(0)

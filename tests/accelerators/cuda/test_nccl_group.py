@@ -13,19 +13,19 @@ from tests.keepstep.warm import Warm
 from tests.workers.local_agents import led_spec
 from tests.workers.local_group import coordinated
 
-NEVER = "7 days, 0:00:00"
+WEEK_TIMEOUT = "7 days, 0:00:00"
 
 
 def test_the_group_takes_cpu_tensors_and_is_still_called_nccl(cuda: Warm, shm: Path) -> None:
     ranks = cuda.run(shm, 2, f"{PROGRAMS}/show_group.py keepstep", [0, 0])
-    assert [(rank["sum="], rank["backend="], rank["default="]) for rank in ranks] == [("3", "nccl", NEVER)] * 2
+    assert [(rank["sum="], rank["backend="], rank["default="]) for rank in ranks] == [("3", "nccl", WEEK_TIMEOUT)] * 2
     assert "gloo group 1" in ranks[1]["entered="]  # else it could not be missed in the first barrier
 
 
-@pytest.mark.parametrize(("creator", "timeout"), [("script", NEVER), ("impatient", "0:30:00")])
+@pytest.mark.parametrize(("creator", "timeout"), [("script", WEEK_TIMEOUT), ("impatient", "0:30:00")])
 def test_nccl_keeps_only_timeouts_that_the_user_chose(cuda: Warm, shm: Path, creator: str, timeout: str) -> None:
     (rank,) = cuda.run(shm, 1, f"{PROGRAMS}/show_group.py {creator}", [0])
-    assert (rank["default="], rank["early="], rank["late="], rank["chosen="]) == (timeout, NEVER, NEVER, "0:10:00")
+    assert (rank["default="], rank["early="], rank["late="], rank["chosen="]) == (timeout, WEEK_TIMEOUT, WEEK_TIMEOUT, "0:10:00")
 
 
 @pytest.mark.parametrize(
@@ -53,4 +53,4 @@ def test_the_coordinator_ends_a_collective_that_never_finishes(
             return (await group.until(lambda: group.coordinator.group.history.incidents, within=100))[0].evidence
 
     assert "of nccl group 0 does not finish" in asyncio.run(first_incident())
-    assert f"timeout= {NEVER}" in next(tmp_path.rglob("g0/rank-0.log")).read_text()
+    assert f"timeout= {WEEK_TIMEOUT}" in next(tmp_path.rglob("g0/rank-0.log")).read_text()

@@ -10,19 +10,19 @@ import pytest
 
 from keepstep.client.errors import SettingsError
 from orchestrator.cluster.processes import cluster_record, embedded_cluster
-from tests.cluster.conftest import Server, running, wait_for
+from tests.cluster.conftest import Server, running_server, wait_for
 
 pytestmark = [pytest.mark.cluster, pytest.mark.exhaustive]
 
 
-def stop(server: Server) -> None:
+def interrupt_server(server: Server) -> None:
     """Ctrl-C."""
     assert server.process is not None
     server.process.send_signal(signal.SIGINT)
     assert server.process.wait(30) == 0
 
 
-ADDS = """
+SUMMING_SCRIPT = """
 import os, time, keepstep
 run = keepstep.start()
 total = run.restore(total=0).total
@@ -41,14 +41,14 @@ def test_after_down_and_a_bare_up_jobs_go_on_on_the_same_gpus_unless_they_had_en
 ) -> None:
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "7,6,GPU-a,3,1")
     (tmp_path / "health.toml").write_text("start_delay_seconds = 0")  # jobs wait for the first check of a node with GPUs
-    with running(tmp_path, nodes=2, gpus=2) as server:
+    with running_server(tmp_path, nodes=2, gpus=2) as server:
         spec = {"framework": "plain", "checkpoint": {"every_steps": 100_000}, "resources": {"nodes": 1, "gpus_per_node": 2}}
-        jobs = [server.submit({"train.py": ADDS}, **spec) for _ in range(2)]
-        ends = server.counting()
+        jobs = [server.submit({"train.py": SUMMING_SCRIPT}, **spec) for _ in range(2)]
+        ends = server.submit_counter()
         for job in jobs:
             job.wait_step(5, 120)
         ends.wait_state("RUNNING")
-        stop(server)
+        interrupt_server(server)
         ends.let_finish()
         wait_for("both ranks have finished", lambda: all("finished" in ends.log(rank) for rank in (0, 1)))
         server.down()
@@ -70,12 +70,12 @@ def test_after_down_and_a_bare_up_jobs_go_on_on_the_same_gpus_unless_they_had_en
 
 
 def test_jobs_in_an_existing_ray_go_on_when_the_embedded_one_from_before_is_ended(own_server: Server, tmp_path: Path) -> None:
-    stop(own_server)
+    interrupt_server(own_server)
     existing = embedded_cluster.start_cluster(tmp_path / "existing", nodes=1)
     joined = Server(own_server.state_dir, KEEPSTEP_RAY_ADDRESS=existing.address, **existing.ray_variables)
     try:
         joined.up()
-        job = joined.counting()
+        job = joined.submit_counter()
         pids = [job.pid(0), job.pid(1)]
         assert embedded_cluster.find_cluster(joined.state_dir) is not None
         joined.down()

@@ -28,12 +28,12 @@ from tests.cluster.conftest import wait_for
 pytestmark = [pytest.mark.cluster, pytest.mark.exhaustive]
 
 
-def _marked(cluster: cluster_record.ClusterRecord) -> set[psutil.Process]:
+def _processes_of(cluster: cluster_record.ClusterRecord) -> set[psutil.Process]:
     return cluster_record.list_cluster_processes(cluster.id)
 
 
-def _one(cluster: cluster_record.ClusterRecord, *signs: str) -> psutil.Process:
-    (found,) = [process for process in _marked(cluster) if all(sign in _command(process) for sign in signs)]
+def _find_process(cluster: cluster_record.ClusterRecord, *signs: str) -> psutil.Process:
+    (found,) = [process for process in _processes_of(cluster) if all(sign in _command(process) for sign in signs)]
     return found
 
 
@@ -45,9 +45,9 @@ def _command(process: psutil.Process) -> str:
         return ""
 
 
-def _traces(cluster: cluster_record.ClusterRecord) -> list[object]:
+def _leftovers(cluster: cluster_record.ClusterRecord) -> list[object]:
     folders = [Path(cluster.temp_dir), cluster_record.cluster_shm_folder(cluster.id), cluster_record.cluster_tmp_folder(cluster.id)]
-    return [*_marked(cluster), *(folder for folder in folders if folder.exists())]
+    return [*_processes_of(cluster), *(folder for folder in folders if folder.exists())]
 
 
 LABELS = {"local-1": {"gpu_type": "NVIDIA H100 80GB HBM3", "rack": "a"}, "local-2": {"gpu_type": "A10"}}
@@ -70,7 +70,7 @@ def cluster(state_dir: Path) -> Iterator[cluster_record.ClusterRecord]:
 
 
 @contextmanager
-def _seen(state_dir: Path) -> Iterator[RayCluster]:
+def _connect_as_server(state_dir: Path) -> Iterator[RayCluster]:
     """As a server sees it."""
     seen = RayCluster(embedded_cluster.EmbeddedCluster(state_dir), "tests", state_dir / "driver.log", threading.Event())
     seen.open()
@@ -82,11 +82,11 @@ def _seen(state_dir: Path) -> Iterator[RayCluster]:
 
 @pytest.fixture(scope="module")
 def nodes(cluster: cluster_record.ClusterRecord, state_dir: Path) -> Iterator[RayCluster]:
-    with _seen(state_dir) as seen:
+    with _connect_as_server(state_dir) as seen:
         yield seen
 
 
-def _ask(cluster: cluster_record.ClusterRecord, program: str) -> Any:
+def _run_ray_client(cluster: cluster_record.ClusterRecord, program: str) -> Any:
     """Run a Ray client in another process and return its variable ``answer``. It exits without waiting for Ray's threads."""
     before = "import json, os, sys\nfrom orchestrator.cluster import session\n"
     before += f"session.connect({cluster.address!r}, {cluster.ray_variables})\nimport ray\n"
@@ -95,7 +95,7 @@ def _ask(cluster: cluster_record.ClusterRecord, program: str) -> Any:
     return json.loads(subprocess.run(command, stdout=subprocess.PIPE, text=True, timeout=60, check=True).stdout.splitlines()[-1])
 
 
-def test_its_nodes_are_as_asked_and_the_head_offers_no_cpus(nodes: RayCluster) -> None:
+def test_nodes_have_the_requested_resources_and_the_head_offers_no_cpus(nodes: RayCluster) -> None:
     head, *others = nodes.nodes()
     assert (head.head, head.name, head.cpus, head.gpus) == (True, "head", 0.0, 0)
     assert [(node.name, node.head, node.state) for node in others] == [(f"local-{n}", False, NodeState.READY) for n in (1, 2)]
@@ -106,29 +106,29 @@ def test_its_nodes_are_as_asked_and_the_head_offers_no_cpus(nodes: RayCluster) -
     assert [(node.gpu_type, node.labels.get("rack")) for node in others] == [("NVIDIA H100 80GB HBM3", "a"), ("A10", None)]
 
 
-def test_it_is_found_again_and_not_started_twice(state_dir: Path, cluster: cluster_record.ClusterRecord) -> None:
-    before = {process.pid for process in _marked(cluster)}
+def test_a_running_cluster_is_found_again_and_not_started_twice(state_dir: Path, cluster: cluster_record.ClusterRecord) -> None:
+    before = {process.pid for process in _processes_of(cluster)}
     assert embedded_cluster.find_cluster(state_dir) == cluster
     assert embedded_cluster.start_cluster(state_dir, nodes=1) == cluster
-    assert before <= {process.pid for process in _marked(cluster)}
+    assert before <= {process.pid for process in _processes_of(cluster)}
     for asked, name in (({"nodes": 3}, "nodes"), ({"gpus_per_node": 1}, "gpus-per-node"), ({"labels": {}}, "local_labels")):
         with pytest.raises(SettingsError, match=f"{name}: the running cluster has"):
             embedded_cluster.EmbeddedCluster(state_dir, **asked).open()
 
 
-def test_its_secret_is_the_owners_and_its_ports_are_the_machines(state_dir: Path, cluster: cluster_record.ClusterRecord) -> None:
+def test_only_the_owner_reads_the_token_and_all_ports_are_on_loopback(state_dir: Path, cluster: cluster_record.ClusterRecord) -> None:
     assert (state_dir / "cluster.json").stat().st_mode & 0o777 == 0o600
-    listening = [c for process in _marked(cluster) for c in process.net_connections("inet") if c.status == psutil.CONN_LISTEN]
+    listening = [c for process in _processes_of(cluster) for c in process.net_connections("inet") if c.status == psutil.CONN_LISTEN]
     assert len(listening) > 5
     assert {c.laddr.ip.removeprefix("::ffff:") for c in listening} == {"127.0.0.1"}
 
 
 def test_its_processes_are_detached_from_the_servers_terminal(cluster: cluster_record.ClusterRecord) -> None:
-    assert all(os.getsid(process.pid) != os.getsid(0) for process in _marked(cluster))
+    assert all(os.getsid(process.pid) != os.getsid(0) for process in _processes_of(cluster))
 
 
 # Deaf to SIGTERM, in a session of its own, and without a parent soon; the actor has made files in folders of the cluster too.
-DEAF_CHILD = """
+STARTS_CHILD_THAT_IGNORES_SIGTERM = """
 import subprocess
 from orchestrator.cluster.processes import cluster_record
 
@@ -144,23 +144,23 @@ answer = ray.get(Parent.options(lifetime="detached", name="parent").remote().sta
 """
 
 
-def test_two_live_side_by_side_and_one_goes_with_all_that_it_started_and_alone(
+def test_stopping_one_of_two_clusters_removes_all_it_started_and_spares_the_other(
     cluster: cluster_record.ClusterRecord, nodes: RayCluster, state_dir: Path, tmp_path: Path
 ) -> None:
     other = embedded_cluster.start_cluster(tmp_path, nodes=1)
     try:
         assert {other.address, other.token, other.temp_dir}.isdisjoint({cluster.address, cluster.token, cluster.temp_dir})
-        with _seen(tmp_path) as seen:
+        with _connect_as_server(tmp_path) as seen:
             assert (len(nodes.nodes()), len(seen.nodes())) == (3, 2)
-        child = psutil.Process(_ask(other, DEAF_CHILD))
-        assert child in _marked(other)
+        child = psutil.Process(_run_ray_client(other, STARTS_CHILD_THAT_IGNORES_SIGTERM))
+        assert child in _processes_of(other)
     finally:
-        before = {process.pid for process in _marked(cluster)}
+        before = {process.pid for process in _processes_of(cluster)}
         assert embedded_cluster.stop_cluster(tmp_path)
-    assert _traces(other) == []
+    assert _leftovers(other) == []
     assert not child.is_running() or child.status() == psutil.STATUS_ZOMBIE
     assert not (tmp_path / "cluster.json").exists()
-    assert before <= {process.pid for process in _marked(cluster)}
+    assert before <= {process.pid for process in _processes_of(cluster)}
     assert embedded_cluster.find_cluster(state_dir) == cluster
     assert embedded_cluster.find_cluster(tmp_path) is None
     assert not embedded_cluster.stop_cluster(tmp_path)
@@ -176,7 +176,7 @@ def test_its_workers_import_nothing_from_the_current_folder_of_a_driver(
     cluster: cluster_record.ClusterRecord, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    path, folder = _ask(cluster, "answer = ray.get(ray.remote(lambda: (sys.path, os.getcwd())).remote(), timeout=30)")
+    path, folder = _run_ray_client(cluster, "answer = ray.get(ray.remote(lambda: (sys.path, os.getcwd())).remote(), timeout=30)")
     assert {"", ".", str(tmp_path), folder}.isdisjoint(path)
     assert folder == "/"
 
@@ -186,7 +186,7 @@ def test_a_node_restarts_without_a_server(cluster: cluster_record.ClusterRecord,
         return {node.id for node in nodes.nodes() if node.name == "local-1" and node.state == NodeState.READY}
 
     before = list_ready_ids()
-    _one(cluster, "/raylet ", "--node-name=local-1").kill()
+    _find_process(cluster, "/raylet ", "--node-name=local-1").kill()
     wait_for("it is back under a new id", lambda: list_ready_ids() - before)
 
 
@@ -196,9 +196,9 @@ def test_a_start_that_was_killed_midway_can_be_stopped(tmp_path: Path) -> None:
         "start_cluster(Path(sys.argv[1]))"
     )
     with subprocess.Popen([sys.executable, "-c", program, str(tmp_path)]) as starter:
-        while (cluster := cluster_record.load_cluster(tmp_path)) is None or not _marked(cluster):
+        while (cluster := cluster_record.load_cluster(tmp_path)) is None or not _processes_of(cluster):
             time.sleep(0.02)
         starter.send_signal(signal.SIGKILL)
     assert embedded_cluster.find_cluster(tmp_path) is None
     assert embedded_cluster.stop_cluster(tmp_path)
-    assert _traces(cluster) == []
+    assert _leftovers(cluster) == []

@@ -20,7 +20,7 @@ from tests.cluster.hosts import NEEDS_HOSTS, Hosts, booted
 pytestmark = [pytest.mark.exhaustive, pytest.mark.cluster, pytest.mark.timeout(900), NEEDS_HOSTS]
 STATE = "/var/lib/state"
 KEEPSTEP = f"env KEEPSTEP_STATE_DIR={STATE} {Path(sys.executable).with_name('keepstep')}"
-ADDS = """
+SUMMING_SCRIPT = """
 import os, time, keepstep
 run = keepstep.start()
 total = run.restore(total=0).total
@@ -42,7 +42,7 @@ def hosts() -> Iterator[Hosts]:
         print(*(log.read_text() for log in hosts.shared.glob("*.log")), sep="\n")
 
 
-def start(hosts: Hosts, number: int, command: str) -> str:
+def start_in_background(hosts: Hosts, number: int, command: str) -> str:
     """Run a command in the background, and return its unit. Stopping that works like Ctrl-C."""
     unit = f"test-{secrets.token_hex(4)}"
     options = f"--unit={unit} --collect -p KillMode=process -p StandardOutput=append:/srv/{number}.log"
@@ -52,7 +52,7 @@ def start(hosts: Hosts, number: int, command: str) -> str:
 
 def up(hosts: Hosts, options: str = "") -> dict[str, str]:
     hosts.run(1, f"rm -f {STATE}/server.json")
-    unit = start(hosts, 1, f"env CUDA_VISIBLE_DEVICES=0,1 {KEEPSTEP} up {options}")
+    unit = start_in_background(hosts, 1, f"env CUDA_VISIBLE_DEVICES=0,1 {KEEPSTEP} up {options}")
     read = f"systemctl is-active --quiet {unit}; cat {STATE}/server.json || true"
     return dict(json.loads(wait_for("the server is ready", lambda: hosts.run(1, read), 180)))
 
@@ -79,7 +79,7 @@ def test_jobs_continue_when_the_cluster_opens_loses_its_head_and_is_taken_down(h
         return httpx.get(f"{server['address']}/api/v1{path}", headers=headers, verify=trust, trust_env=False, timeout=30).json()
 
     (hosts.shared / "code").mkdir()
-    (hosts.shared / "code" / "train.py").write_text(ADDS)
+    (hosts.shared / "code" / "train.py").write_text(SUMMING_SCRIPT)
     hosts.run(1, f"mkdir -m 700 {STATE}; echo 'start_delay_seconds = 0' > {STATE}/health.toml")
     up(hosts)
     first = submit(hosts, 1)
@@ -91,7 +91,7 @@ def test_jobs_continue_when_the_cluster_opens_loses_its_head_and_is_taken_down(h
     hosts.run(1, f"cp {STATE}/server.crt /srv")
     trust = ssl.create_default_context(cafile=hosts.shared / "server.crt")
     invitation = json.loads(hosts.run(1, f"HTTPS_PROXY=http://127.0.0.1:1 {KEEPSTEP} node add --json"))
-    start(hosts, 2, f"{KEEPSTEP} join {server['address']} --token {invitation['token']} --label place=away")
+    start_in_background(hosts, 2, f"{KEEPSTEP} join {server['address']} --token {invitation['token']} --label place=away")
     before, after = wait_for_start(hosts, first, 2)
     assert before[-1] == after[0] > 0
     assert get(f"/jobs/{first}/incidents")["items"] == []

@@ -15,7 +15,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from tests.cluster.conftest import KEEPSTEP, running, wait_for
+from tests.cluster.conftest import KEEPSTEP, running_server, wait_for
 from workers.system.processes import clean_up_groups
 
 pytestmark = [pytest.mark.cluster, pytest.mark.exhaustive]
@@ -43,7 +43,7 @@ def descendants(process: subprocess.Popen[str]) -> list[psutil.Process]:
     return psutil.Process(process.pid).children(recursive=True)
 
 
-def test_a_machine_joins_and_leaves_as_a_whole(short_folder: Path) -> None:
+def test_a_worker_restarts_its_raylet_and_no_process_outlives_worker_or_head(short_folder: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as free:
         port = free.getsockname()[1]
     with machine(short_folder / "h", "head", "--port", str(port)) as head:
@@ -81,11 +81,11 @@ class Machines:
         self.start("h")
         self.start("a", "b")
         ray = {name: value for name, value in ENVIRONMENT.items() if name.startswith("RAY_")}
-        self.server = stack.enter_context(running(folder / "state", KEEPSTEP_RAY_ADDRESS=self._cluster, **ray))
+        self.server = stack.enter_context(running_server(folder / "state", KEEPSTEP_RAY_ADDRESS=self._cluster, **ray))
         resources = {"nodes": 2, "processes_per_node": 1}
         checkpoint = {"every_steps": 100_000, "snapshot_every_steps": 1}
-        self.job = self.server.script("keeps_pace", framework="plain", resources=resources, checkpoint=checkpoint)
-        stack.callback(self.lose_memory)
+        self.job = self.server.submit_script("keeps_pace", framework="plain", resources=resources, checkpoint=checkpoint)
+        stack.callback(self.clear_shared_memory)
         self.job.wait_step(3)
 
     def start(self, *names: str) -> None:
@@ -96,7 +96,7 @@ class Machines:
         for name in names:
             assert self.nodes[name].stdout.readline(), self.nodes[name].communicate()
 
-    def lose_memory(self) -> None:
+    def clear_shared_memory(self) -> None:
         clean_up_groups([f"{self.job.id}.{attempt}" for attempt in (1, 2, 3)])
 
     def assert_drained(self, name: str) -> None:
@@ -104,7 +104,7 @@ class Machines:
         assert (self.nodes[name].returncode, "may repeat" in said) == (0, False), said
 
     def wait_for_new_steps(self) -> None:
-        self.job.wait_step(self.job.noted(0)[-1] + 3, 150)
+        self.job.wait_step(self.job.recorded_steps(0)[-1] + 3, 150)
 
 
 @pytest.fixture
@@ -120,7 +120,7 @@ def test_stopping_a_worker_and_then_everything_loses_no_step(machines: Machines)
     job, server = machines.job, machines.server
     os.killpg(machines.nodes["a"].pid, signal.SIGINT)  # as a terminal does
     machines.assert_drained("a")
-    assert job.wait_state("PENDING")["checkpoint_step"] == job.noted(0)[-1]
+    assert job.wait_state("PENDING")["checkpoint_step"] == job.recorded_steps(0)[-1]
     wait_for("it is shut down", lambda: [one["type"] for one in server.get("/nodes/a")["conditions"]] == ["ShutDown"])
     machines.start("a")
     machines.wait_for_new_steps()
@@ -130,7 +130,7 @@ def test_stopping_a_worker_and_then_everything_loses_no_step(machines: Machines)
         node.terminate()
     for name in machines.nodes:
         machines.assert_drained(name)
-    machines.lose_memory()
+    machines.clear_shared_memory()
     machines.start("h")
     machines.start("a", "b")
     server.up()
@@ -138,7 +138,7 @@ def test_stopping_a_worker_and_then_everything_loses_no_step(machines: Machines)
 
     assert (job.get()["attempt"], job.items("incidents")) == (3, [])
     assert len(job.messages("Preempted", "its last step")) == 2
-    for steps in map(job.noted, (0, 1)):
+    for steps in map(job.recorded_steps, (0, 1)):
         assert steps == list(range(1, len(steps) + 1))
 
 

@@ -18,7 +18,7 @@ pytestmark = [
     pytest.mark.skipif(not all(map(shutil.which, ("slurmctld", "slurmd", "munged"))), reason="needs Slurm: apt install slurm-wlm"),
 ]
 MACHINES = 2
-SETTINGS = """
+SLURM_CONF = """
 ClusterName=test
 SlurmctldHost=host-1({head})
 SlurmUser=root
@@ -53,7 +53,7 @@ class Slurm:
     def install(self) -> None:
         numbers = range(1, MACHINES + 1)
         nodes = "\n".join(f"NodeName=host-{n} NodeAddr={self.hosts.address(n)} CPUs=2 RealMemory=4000" for n in numbers)
-        settings = SETTINGS.format(head=self.hosts.address(1), nodes=nodes)
+        settings = SLURM_CONF.format(head=self.hosts.address(1), nodes=nodes)
         for number in numbers:
             open_environment(self.hosts, number)
             self.hosts.run(number, f"cat > /etc/slurm/slurm.conf <<'END'\n{settings}\nEND")
@@ -96,7 +96,7 @@ def slurm() -> Iterator[Slurm]:
         yield slurm
 
 
-def left(slurm: Slurm) -> str:
+def leftovers(slurm: Slurm) -> str:
     """Return what an allocation has left on the machines: processes of ada and her files in shared memory."""
     return "".join(slurm.hosts.run(n, "pgrep -u ada -a || true; ls -A /dev/shm; ls -d /tmp/ks-* 2> /dev/null || true") for n in range(1, 3))
 
@@ -114,4 +114,4 @@ def test_a_job_saves_before_the_time_limit_and_continues_in_the_next_allocation(
         del later[0]
     assert steps + later == list(range(1, later[-1] + 1)), "each step was made once"
     assert "SUCCEEDED" in slurm.output()
-    wait_for("nothing is left", lambda: not left(slurm), 30)
+    wait_for("nothing is left", lambda: not leftovers(slurm), 30)

@@ -49,7 +49,7 @@ def up(environment: dict[str, str], *arguments: str) -> tuple[subprocess.Popen[s
     return process, json.loads(line)["address"]
 
 
-def marked(cluster_id: str) -> list[int]:
+def cluster_pids(cluster_id: str) -> list[int]:
     found = []
     for process in psutil.process_iter():
         try:
@@ -97,7 +97,7 @@ def test_server_stops_and_comes_back_while_a_job_goes_on_and_down_leaves_nothing
     assert follower.returncode == 130
 
     cluster = json.loads((state / "cluster.json").read_text())
-    assert marked(cluster["id"])
+    assert cluster_pids(cluster["id"])
     down = keepstep(environment, "down")
     assert down.stdout == "stopped: server and cluster\n"
     assert f"{job_id} (counts) was still running" in down.stderr
@@ -107,7 +107,7 @@ def test_server_stops_and_comes_back_while_a_job_goes_on_and_down_leaves_nothing
     assert kept is not None
     assert (kept.state, kept.reason, kept.failures) == (JobState.RECOVERING, "TakenDown", ())
     store.close()
-    assert marked(cluster["id"]) == []
+    assert cluster_pids(cluster["id"]) == []
     assert not Path(cluster["temp_dir"]).exists()
     assert not cluster_record.cluster_shm_folder(cluster["id"]).exists()
     assert "nothing is running" in keepstep(environment, "down").stdout

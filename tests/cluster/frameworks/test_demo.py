@@ -26,27 +26,27 @@ INCIDENT = {
 }
 GPU_FAULT = INCIDENT | {"drill": "gpu"}
 INTERRUPTED = DemoResult("ab" * 32, "To be", 0, [INCIDENT, GPU_FAULT])
-UNBROKEN = replace(INTERRUPTED, incidents=[])
+UNINTERRUPTED = replace(INTERRUPTED, incidents=[])
 
 
 def test_equal_weights_pass() -> None:
-    require_equal(INTERRUPTED, UNBROKEN)
+    require_equal(INTERRUPTED, UNINTERRUPTED)
 
 
 @pytest.mark.parametrize(
     ("interrupted", "uninterrupted", "words"),
     [
-        (INTERRUPTED, replace(UNBROKEN, weights="ac" * 32), "the weights differ"),
-        (INTERRUPTED, replace(UNBROKEN, weights=None), "without printing the hash"),
-        (replace(INTERRUPTED, weights=None), replace(UNBROKEN, weights=None), "without printing the hash"),
-        (replace(INTERRUPTED, incidents=[]), UNBROKEN, "no recovered incident"),
-        (replace(INTERRUPTED, incidents=[INCIDENT | {"recovery_seconds": None}]), UNBROKEN, "no recovered incident"),
-        (replace(INTERRUPTED, incidents=[INCIDENT, GPU_FAULT | {"verification": "differs"}]), UNBROKEN, "the resume differs: Step 3"),
-        (INTERRUPTED, replace(UNBROKEN, incidents=[INCIDENT]), "without faults failed too"),
-        (replace(INTERRUPTED, incidents=[INCIDENT]), UNBROKEN, "not recovered from a GPU fault"),
+        (INTERRUPTED, replace(UNINTERRUPTED, weights="ac" * 32), "the weights differ"),
+        (INTERRUPTED, replace(UNINTERRUPTED, weights=None), "without printing the hash"),
+        (replace(INTERRUPTED, weights=None), replace(UNINTERRUPTED, weights=None), "without printing the hash"),
+        (replace(INTERRUPTED, incidents=[]), UNINTERRUPTED, "no recovered incident"),
+        (replace(INTERRUPTED, incidents=[INCIDENT | {"recovery_seconds": None}]), UNINTERRUPTED, "no recovered incident"),
+        (replace(INTERRUPTED, incidents=[INCIDENT, GPU_FAULT | {"verification": "differs"}]), UNINTERRUPTED, "the resume differs: Step 3"),
+        (INTERRUPTED, replace(UNINTERRUPTED, incidents=[INCIDENT]), "without faults failed too"),
+        (replace(INTERRUPTED, incidents=[INCIDENT]), UNINTERRUPTED, "not recovered from a GPU fault"),
     ],
 )
-def test_what_proves_nothing_fails(interrupted: DemoResult, uninterrupted: DemoResult, words: str) -> None:
+def test_the_demo_fails_unless_it_proves_an_exact_recovery(interrupted: DemoResult, uninterrupted: DemoResult, words: str) -> None:
     with pytest.raises(DemoError, match=words):
         require_equal(interrupted, uninterrupted)
 

@@ -14,7 +14,7 @@ STEPS = 300
 
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("name", FILES)
-def test_no_alarm(server: Server, name: str) -> None:
+def test_an_example_succeeds_without_incidents_or_alarms(server: Server, name: str) -> None:
     spec = yaml.safe_load((EXAMPLES / name).read_text())
     folder = ((EXAMPLES / name).parent / spec.pop("working_dir", ".")).resolve()
     if "--epochs" not in spec["command"]:

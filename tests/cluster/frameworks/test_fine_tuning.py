@@ -38,7 +38,7 @@ def light_environment(folder: Path) -> Path:
 
 
 @pytest.mark.usefixtures("hub", "s3_url")
-def test_a_model_is_fine_tuned_through_a_lost_node_and_comes_home(server: Server, tmp_path: Path) -> None:
+def test_fine_tuning_survives_a_lost_node_and_the_downloaded_model_has_learned(server: Server, tmp_path: Path) -> None:
     assert importlib.util.find_spec("peft") is None, "the nodes must lack this package"
     program = light_environment(tmp_path / "laptop")
     env = os.environ | {"KEEPSTEP_SERVER": str(server.http.base_url), "KEEPSTEP_TOKEN": (server.state_dir / "token").read_text().strip()}

@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 
 from keepstep import Client
-from tests.cluster.conftest import EXAMPLES, Job, Server, running, wait_for
-from tests.cluster.disturbing import kill_nodes_of, order
-from tests.cluster.inspecting import LOOPBACK, listening
+from tests.cluster.conftest import EXAMPLES, Job, Server, running_server, wait_for
+from tests.cluster.disturbing import kill_nodes_of, post_node_action
+from tests.cluster.inspecting import LOOPBACK, listening_ports
 from tests.cluster.moving import node_of, wait_event
 
 pytestmark = [pytest.mark.cluster, pytest.mark.exhaustive]
@@ -25,20 +25,20 @@ time.sleep(3600)
 """
 
 
-def sharded(server: Server, **spec: Any) -> Job:
-    job = server.script("jax_shards", framework="jax", **spec)
+def start_sharded_job(server: Server, **spec: Any) -> Job:
+    job = server.submit_script("jax_shards", framework="jax", **spec)
     job.wait_step(5, 120)
     return job
 
 
 def test_each_fault_is_blamed_on_its_rank_and_a_suspension_saves_the_last_step(server: Server) -> None:
-    job = sharded(server, timeouts={"hang_s": 6}, restart={"max_user_errors": 3, "stop_on_nan": True})
+    job = start_sharded_job(server, timeouts={"hang_s": 6}, restart={"max_user_errors": 3, "stop_on_nan": True})
     ranks = {job.pid(0), job.pid(1)}
-    addresses = {address for address, _, process in listening(server) if process.pid in ranks}
+    addresses = {address for address, _, process in listening_ports(server) if process.pid in ranks}
     assert set() < addresses <= set(LOOPBACK)
     for count, (fault, cause) in enumerate({"exit": "exit_code", "raise": "exception", "sleep": "hang"}.items(), 1):
         (job.home / "work" / fault).touch()
-        incident = job.recovered(count)
+        incident = job.wait_recovered(count)
         assert (incident["cause"], incident["blamed_rank"]) == (cause, 1), incident
     assert len(incident["stacks"]) == 2
 
@@ -64,15 +64,17 @@ def test_an_unmodified_script_finds_its_peers_and_ends_on_sigterm(server: Server
 
 
 def test_shards_survive_a_lost_node_and_a_change_of_size(tmp_path: Path) -> None:
-    with running(tmp_path, nodes=3) as server:
+    with running_server(tmp_path, nodes=3) as server:
         resources = {"nodes": 3, "min_nodes": 2, "processes_per_node": 1}
-        job = sharded(server, resources=resources, checkpoint={"snapshot_every_steps": 1, "every_steps": 10**6}, timeouts={"shrink_s": 0})
+        job = start_sharded_job(
+            server, resources=resources, checkpoint={"snapshot_every_steps": 1, "every_steps": 10**6}, timeouts={"shrink_s": 0}
+        )
         name = node_of(job, 0)["name"]
-        order(server, "cordon", name)
+        post_node_action(server, "cordon", name)
         kill_nodes_of(job, 0)
-        incident = job.recovered(1, 120)
+        incident = job.wait_recovered(1, 120)
         assert (incident["action"], incident["restored_from"]) == ("resize", "peer")
-        order(server, "uncordon", name)
+        post_node_action(server, "uncordon", name)
         assert wait_event(job, "NodesChanged", "Resumed").endswith("from other nodes' memory. Repeated 0 steps.")
         assert (len(job.items("ranks")), len(job.items("incidents"))) == (3, 1)
 
@@ -85,7 +87,7 @@ def test_the_script_of_the_guide_resumes_from_memory(server: Server, tmp_path: P
         job = Job(server, client.submit(tmp_path / "job.yaml")["id"])
         job.wait_step(5, 120)
         client.drill(job.id, "kill", 1)
-        assert job.recovered(1)["restored_from"] == "memory"
+        assert job.wait_recovered(1)["restored_from"] == "memory"
         client.cancel(job.id)
     assert job.wait()["state"] == "CANCELLED"
     assert not {"StateChanged", "StateNotSaved", "WorkSkipped"} & set(job.reasons())

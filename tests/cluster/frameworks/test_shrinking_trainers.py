@@ -7,7 +7,7 @@ from itertools import chain, groupby
 import pytest
 
 from tests.cluster.conftest import Job, Server, wait_for
-from tests.cluster.disturbing import kill_nodes_of, order
+from tests.cluster.disturbing import kill_nodes_of, post_node_action
 from tests.cluster.moving import node_of
 from tests.keepstep.group import PROGRAMS
 from tests.keepstep.shrinking import assert_same_training, read_batches, read_rows
@@ -28,7 +28,7 @@ def submit(server: Server, library: str, *options: str) -> Job:
     )
 
 
-def train_on(job: Job, ranks: int, steps: int) -> None:
+def wait_for_steps_on(job: Job, ranks: int, steps: int) -> None:
     def count_steps() -> int:
         rows = read_rows(path) if (path := job.home / "work" / "batches").exists() else []
         last_size = next((list(same) for _, same in groupby(reversed(rows), lambda row: row[2])), [])
@@ -40,16 +40,16 @@ def train_on(job: Job, ranks: int, steps: int) -> None:
 @pytest.mark.parametrize(("library", "sharding"), [("transformers", "fsdp"), ("lightning", "ddp")])
 def test_two_nodes_then_one_then_two_train_the_same(server: Server, library: str, sharding: str) -> None:
     job = submit(server, library, sharding, "waits")
-    train_on(job, ranks=2, steps=7)
+    wait_for_steps_on(job, ranks=2, steps=7)
     kept = node_of(job, 0)["name"]
     lost = node_of(job, 1)["name"]
     (free,) = {node["name"] for node in server.get("/nodes")["items"]} - {kept, lost}
-    order(server, "cordon", free)
-    order(server, "cordon", lost)
+    post_node_action(server, "cordon", free)
+    post_node_action(server, "cordon", lost)
     kill_nodes_of(job, 1)
-    train_on(job, ranks=1, steps=STEPS_PER_EPOCH + 1)
-    order(server, "uncordon", free)
-    train_on(job, ranks=2, steps=2)
+    wait_for_steps_on(job, ranks=1, steps=STEPS_PER_EPOCH + 1)
+    post_node_action(server, "uncordon", free)
+    wait_for_steps_on(job, ranks=2, steps=2)
     (job.home / "work" / "hurry").touch()
     ended = job.wait(120)
     assert (ended["state"], ended["attempt"], ended["step"]) == ("SUCCEEDED", 1, EPOCHS * STEPS_PER_EPOCH)

@@ -33,7 +33,7 @@ def example(server: Server, library: str, wrapper: str = "", **changes: Any) -> 
     return server.submit({"train.py": wrapper, "example.py": script} if wrapper else {"train.py": script}, **spec | changes)
 
 
-def advance(job: Job) -> None:
+def wait_for_new_steps(job: Job) -> None:
     job.wait_step((job.get()["best_step"] or 0) + 5, 180)
 
 
@@ -41,7 +41,7 @@ def advance(job: Job) -> None:
 def test_suspend_and_cancel_stop_cleanly(server: Server, library: str) -> None:
     job = example(server, library)
     for verb, state in (("suspend", "SUSPENDED"), ("cancel", "CANCELLED")):
-        advance(job)
+        wait_for_new_steps(job)
         server.post(f"/jobs/{job.id}/{verb}").raise_for_status()
         ended = job.wait_state(state, 120)
         job.assert_nothing_left()
@@ -53,12 +53,12 @@ def test_suspend_and_cancel_stop_cleanly(server: Server, library: str) -> None:
 
 
 @pytest.mark.parametrize("library", ["lightning", "transformers"])
-def test_a_hang_and_nan_on_one_rank(server: Server, library: str) -> None:
+def test_a_hang_and_a_nan_are_blamed_on_their_rank(server: Server, library: str) -> None:
     rules = {"timeouts": {"hang_s": 8}, "restart": {"stop_on_nan": True, "max_user_errors": 1}}
     job = example(server, library, FAULTY, checkpoint={"snapshot_every_steps": 1, "every_steps": 20}, **rules)
     job.wait_step(60, 180)
     (job.home / "work" / "sleep").touch()
-    hang = job.recovered(1, 180)
+    hang = job.wait_recovered(1, 180)
     assert (hang["cause"], hang["blamed_rank"], hang["restored_from"], set(hang["stacks"])) == ("hang", 1, "memory", {"0", "1"})
     assert "fault (train.py:" in hang["stacks"]["1"]
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster.conftest import Job, Server, weights
+from tests.cluster.conftest import Job, Server, weights_hash
 from tests.versions.environments import AGES, build_environment
 from tests.versions.table import PROGRAMS, record_result
 
@@ -66,6 +66,6 @@ def test_a_killed_job_resumes_exactly(server: Server, program: str, age: str) ->
     assert (killed.get()["state"], killed.get()["protection"]) == ("SUCCEEDED", "snapshots"), killed.log(0)
     (incident,) = killed.items("incidents")
     assert killed.steps(0) == [*range(1, KILL_AT + 1), *range(incident["resumed_step"] + 1, STEPS + 1)]
-    assert weights(killed) == weights(undisturbed)
+    assert weights_hash(killed) == weights_hash(undisturbed)
     assert killed.messages("StateNotSaved") + killed.messages("Misconfigured") == []
     record_result(program, age, versions, "exact")

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster.conftest import KEEPSTEP, Job, Server, kill, running, weights
+from tests.cluster.conftest import KEEPSTEP, Job, Server, kill, running_server, weights_hash
 
 pytestmark = [pytest.mark.cluster, pytest.mark.exhaustive, pytest.mark.timeout(900)]
 
@@ -39,7 +39,7 @@ def example(server: Server, framework: str, gpus: int) -> Job:
     train = f"import runpy, sys; sys.path.insert(0, '{folder}'); runpy.run_path('{folder}/train.py', run_name='__main__')"
     command = ["python", "-c", f"{before}; {train}; print('gpu', {has_gpu})", "--steps", "5000" if gpus else "300", "--sample", "1"]
     resources = {"nodes": 1, "gpus_per_node": gpus}
-    return server.example("char_lm", command, framework=framework, resources=resources, checkpoint={"snapshot_every_steps": 1})
+    return server.submit_example("char_lm", command, framework=framework, resources=resources, checkpoint={"snapshot_every_steps": 1})
 
 
 @pytest.mark.parametrize(
@@ -48,21 +48,21 @@ def example(server: Server, framework: str, gpus: int) -> Job:
 def test_the_example_survives_a_kill(tmp_path: Path, framework: str, gpus: int) -> None:
     if gpus:
         skip_without_gpu(framework)
-    with running(tmp_path, nodes=1, gpus=gpus, **DETERMINISTIC) as server:
+    with running_server(tmp_path, nodes=1, gpus=gpus, **DETERMINISTIC) as server:
         job = example(server, framework, gpus)
         job.wait_step(10, 300)
         kill(job.pid(0))
-        assert job.recovered(1, 120)["lost_steps"] <= 2
+        assert job.wait_recovered(1, 120)["lost_steps"] <= 2
         assert job.wait(300)["state"] == "SUCCEEDED"
         assert f"gpu {bool(gpus)}" in job.log(0)
         assert framework != "pytorch" or job.log(0).count(f"device={'cuda:0' if gpus else 'cpu'}") == 2
         undisturbed = example(server, framework, gpus)
         assert (undisturbed.wait(300)["state"], undisturbed.items("incidents")) == ("SUCCEEDED", [])
-        assert weights(job) == weights(undisturbed)
+        assert weights_hash(job) == weights_hash(undisturbed)
         job.assert_nothing_left()
 
 
-def test_the_doctor_on_cuda() -> None:
+def test_the_doctor_passes_on_cuda() -> None:
     skip_without_gpu("pytorch")
     done = subprocess.run([KEEPSTEP, "doctor", "--gpu"], capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr

@@ -23,13 +23,13 @@ pytestmark = [pytest.mark.cluster, pytest.mark.exhaustive]
 
 
 @contextmanager
-def doctor(gpus: str, once: str, *options: str) -> Iterator[subprocess.Popen[str]]:
-    """Yield the command once its state folder has a file that matches ``once``. Afterward, nothing may be left."""
+def running_doctor(gpus: str, wait_for_file: str, *options: str) -> Iterator[subprocess.Popen[str]]:
+    """Yield the command once its state folder has a file that matches ``wait_for_file``. Afterward, nothing may be left."""
     with tempfile.TemporaryDirectory(dir="/tmp") as folder:  # short, because it holds sockets
         env = os.environ | SIMULATED | {"CUDA_VISIBLE_DEVICES": gpus, "TMPDIR": folder}
         with subprocess.Popen([KEEPSTEP, "doctor", "--gpu", "--json", *options], env=env, stdout=subprocess.PIPE, text=True) as command:
             try:
-                while not any(Path(folder).glob(f"keepstep-doctor-*/{once}")):
+                while not any(Path(folder).glob(f"keepstep-doctor-*/{wait_for_file}")):
                     assert command.poll() is None, command.stdout.read()
                     time.sleep(0.1)
                 cluster = json.loads(next(Path(folder).glob("*/cluster.json")).read_text())
@@ -41,7 +41,7 @@ def doctor(gpus: str, once: str, *options: str) -> Iterator[subprocess.Popen[str
 
 
 def test_every_check_passes_on_two_gpus() -> None:
-    with doctor("0,1", once="storage/**/*.log") as command:
+    with running_doctor("0,1", wait_for_file="storage/**/*.log") as command:
         assert cluster_has_gpus(), "a second test would take the same GPUs"
         checks = json.load(command.stdout)["items"]
         assert [check for check in checks if check["status"] != "pass"] == []
@@ -50,15 +50,15 @@ def test_every_check_passes_on_two_gpus() -> None:
 
 
 def test_one_gpu_is_enough() -> None:
-    with doctor("5", "cluster.json", "--state-gb", "0.01") as command:
+    with running_doctor("5", "cluster.json", "--state-gb", "0.01") as command:
         checks = {check["name"]: check for check in json.load(command.stdout)["items"]}
         assert {name: check["status"] for name, check in checks.items() if check["status"] != "pass"} == {"collectives": "skipped"}
         assert (checks["own GPU"]["detail"], command.wait()) == ("rank 0 on GPU 5", 0)
         assert checks["size"]["figures"] == {"bytes": 10**7}
 
 
-@pytest.mark.parametrize("once", ["cluster.json", "storage/**/*.log"], ids=["starting", "training"])
-def test_ctrl_c_leaves_nothing_behind(once: str) -> None:
-    with doctor("0,1", once) as command:
+@pytest.mark.parametrize("wait_for_file", ["cluster.json", "storage/**/*.log"], ids=["starting", "training"])
+def test_ctrl_c_leaves_nothing_behind(wait_for_file: str) -> None:
+    with running_doctor("0,1", wait_for_file) as command:
         command.send_signal(signal.SIGINT)
         assert (json.load(command.stdout)["ok"], command.wait()) == (False, 130)

@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 
 from tests.accelerators.devices import PROGRAMS, SIMULATED, skip_without_compiler
-from tests.cluster.conftest import Job, Server, kill, wait_for, weights
+from tests.cluster.conftest import Job, Server, kill, wait_for, weights_hash
 from tests.cluster.disturbing import kill_nodes_of
 from tests.keepstep.warm import Warm
 
@@ -67,11 +67,11 @@ def test_a_job_survives_the_loss_of_a_rank_and_a_node(server: Server, tmp_path: 
     wait_until_held(job, RANK_DIES_AT)
     kill(job.pid(1))
     wait_until_held(job, NODE_DIES_AT)
-    job.recovered(1)
+    job.wait_recovered(1)
     kill_nodes_of(job, 0)
 
     assert job.wait(180)["state"] == "SUCCEEDED", job.log(0) + job.log(1)
     assert [(each["cause"], each["restored_from"]) for each in job.items("incidents")] == [("signal", "memory"), ("node_lost", "peer")]
     assert not {"StateNotSaved", "StateChanged", "ResumeDiffers"} & set(job.reasons())
-    assert weights(job) == train_undisturbed(script, tmp_path)
+    assert weights_hash(job) == train_undisturbed(script, tmp_path)
     job.assert_nothing_left()

@@ -51,7 +51,7 @@ def hash_weights(file: Path) -> str:
     return hashlib.sha256(b"".join(tensor.numpy().tobytes() for tensor in torch.load(file).values())).hexdigest()
 
 
-def test_the_example_survives_a_gpu_fault_and_its_model_comes_home(server: Server, tmp_path: Path) -> None:
+def test_the_example_survives_a_gpu_fault_and_curl_downloads_its_model(server: Server, tmp_path: Path) -> None:
     folder = tmp_path / "examples/char_lm"
     copy_example(folder)
     (tmp_path / ".local/state").mkdir(parents=True)
@@ -94,7 +94,7 @@ def test_the_example_survives_a_gpu_fault_and_its_model_comes_home(server: Serve
     assert second.wait()["state"] == "CANCELLED"
 
 
-def test_the_examples_that_need_ranks(server: Server) -> None:
+def test_the_openapi_examples_for_submit_and_exec_work(server: Server) -> None:
     hello = Job(server, server.post("/jobs", BODIES["JobSpec"]).json()["id"])
     script = "import keepstep, time\nrun = keepstep.start()\nrun.restore()\nwhile True:\n    time.sleep(0.1)\n    run.step()"
     job = server.submit({"train.py": script}, resources={"nodes": 1})

@@ -7,24 +7,26 @@ from datetime import datetime
 import pytest
 
 from tests.cluster.conftest import Server, kill, wait_for
-from tests.cluster.moving import moving, node_of, wait_event
+from tests.cluster.moving import node_of, start_movable_job, wait_event
 
 pytestmark = [pytest.mark.cluster, pytest.mark.exhaustive]
 
 
-def between(start: str, end: str) -> float:
+def seconds_between(start: str, end: str) -> float:
     return (datetime.fromisoformat(end) - datetime.fromisoformat(start)).total_seconds()
 
 
-def test_five_kills_a_suspension_and_a_move(server: Server) -> None:
-    job = moving(server, {"nodes": 1, "processes_per_node": 2}, checkpoint={"snapshot_every_steps": 10}, success={"steps": 10**5})
+def test_the_ledger_adds_up_after_five_kills_a_suspension_and_a_move(server: Server) -> None:
+    job = start_movable_job(
+        server, {"nodes": 1, "processes_per_node": 2}, checkpoint={"snapshot_every_steps": 10}, success={"steps": 10**5}
+    )
     for count in range(1, 6):
         job.wait_step(job.get()["best_step"] + 12)
         kill(job.pid(count % 2))
-        job.recovered(count)
+        job.wait_recovered(count)
 
     end_at = wait_for("an estimated end", lambda: job.get()["estimated_end_at"])
-    assert between(job.get()["created_at"], end_at) > 0.1 * 10**5  # each step sleeps for 0.1 s
+    assert seconds_between(job.get()["created_at"], end_at) > 0.1 * 10**5  # each step sleeps for 0.1 s
 
     kill(*job.actors("Coordinator"))
     wait_event(job, "Notice", "leads the job")
@@ -40,7 +42,9 @@ def test_five_kills_a_suspension_and_a_move(server: Server) -> None:
     ledger, incidents = server.get(f"/jobs/{job.id}/ledger"), job.items("incidents")
     buckets = ledger["buckets"]
     assert sum(buckets.values()) == pytest.approx(ledger["held_seconds"], abs=0.1)
-    assert ledger["held_seconds"] == pytest.approx(sum(between(a["created_at"], a["ended_at"]) for a in job.items("attempts")), rel=0.1)
+    assert ledger["held_seconds"] == pytest.approx(
+        sum(seconds_between(a["created_at"], a["ended_at"]) for a in job.items("attempts")), rel=0.1
+    )
     recovering_s = buckets["recovery"] + buckets["repeated_steps"]
     assert recovering_s == pytest.approx(sum(i["recovery_seconds"] for i in incidents), rel=0.3)
     assert buckets["productive"] > 0.1 * steps * 0.8  # first steps are in other buckets

@@ -18,8 +18,8 @@ def assert_all_free(server: Server, job: Job) -> None:
     wait_for("Ray has all its resources back", lambda: all(n["free_cpus"] == n["cpus"] for n in server.get("/nodes")["items"]), 15)
 
 
-def test_a_process_that_hangs_in_the_kernel_holds_no_job(server: Server, freezer: Freezer) -> None:
-    job = server.counting(resources={"processes_per_node": 1})
+def test_a_cancel_completes_although_a_process_hangs_in_the_kernel(server: Server, freezer: Freezer) -> None:
+    job = server.submit_counter(resources={"processes_per_node": 1})
     wait_for("some steps", lambda: "step=8 " in job.log(0))
     pid = job.pid(0)
     freezer.freeze(pid)
@@ -34,8 +34,8 @@ def test_a_process_that_hangs_in_the_kernel_holds_no_job(server: Server, freezer
     assert_all_free(server, job)
 
 
-def test_cancel_during_a_recovery(server: Server) -> None:
-    job = server.counting(timeouts={"grace_s": 1})
+def test_a_cancel_during_a_recovery_frees_all_resources(server: Server) -> None:
+    job = server.submit_counter(timeouts={"grace_s": 1})
     wait_for("some steps", lambda: "step=8 " in job.log(0))
     kill(job.pid(1))
     assert server.post(f"/jobs/{job.id}/cancel").status_code in (200, 202)

@@ -19,7 +19,7 @@ def keepstep(server: Server, *arguments: str) -> subprocess.CompletedProcess[str
     return subprocess.run([KEEPSTEP, *arguments, "--state-dir", str(server.state_dir)], capture_output=True, text=True, timeout=60)
 
 
-def made(server: Server, *arguments: str) -> Job:
+def create_job(server: Server, *arguments: str) -> Job:
     done = keepstep(server, *arguments)
     assert done.returncode == 0, done.stderr
     return Job(server, done.stdout.strip())
@@ -36,12 +36,12 @@ def test_a_job_continues_from_another_with_other_settings(server: Server, tmp_pa
     (tmp_path / "code" / "runs").mkdir(parents=True)
     shutil.copy(SCRIPTS / "adds.py", tmp_path / "code" / "train.py")
     common: dict[str, Any] = {"command": ["python", "train.py"], "checkpoint": {"every_steps": 10}}
-    first = made(server, "submit", "-d", "-f", job_file(tmp_path, name="first", env={"RATE": "1", "STEPS": "20"}, **common))
+    first = create_job(server, "submit", "-d", "-f", job_file(tmp_path, name="first", env={"RATE": "1", "STEPS": "20"}, **common))
     assert first.wait()["state"] == "SUCCEEDED", first.get()["message"]
-    again = made(server, "retry", first.id, "-d", "--set", "env.RATE=5e-1", "--set", "env.STEPS=24")
+    again = create_job(server, "retry", first.id, "-d", "--set", "env.RATE=5e-1", "--set", "env.STEPS=24")
     assert again.wait()["state"] == "SUCCEEDED"
     assert again.log(0) == "starts at 20 with 20\nends at 24 with 22\n"
-    forked = made(
+    forked = create_job(
         server, "submit", "-d", "-f",
         job_file(tmp_path, name="forked", env={"RATE": "2", "STEPS": "26"}, start_from={"job": "first"}, **common),
     )  # fmt: skip
@@ -51,7 +51,7 @@ def test_a_job_continues_from_another_with_other_settings(server: Server, tmp_pa
         keepstep(server, "job", "checkpoints", "download", first.id, "20", "-o", str(tmp_path / "code" / "runs" / "a.tar")).returncode == 0
     )
     moved = job_file(tmp_path, name="moved", env={"RATE": "3", "STEPS": "22"}, start_from={"path": "runs/a.tar"}, **common)
-    carried = made(server, "submit", "-d", "-f", moved)
+    carried = create_job(server, "submit", "-d", "-f", moved)
     assert carried.wait()["state"] == "SUCCEEDED", carried.get()["message"]
     assert carried.log(0).endswith("starts at 20 with 20\nends at 22 with 26\n")
 

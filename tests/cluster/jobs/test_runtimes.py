@@ -43,7 +43,7 @@ def submit(server: Server, version: str, script: str = SCRIPT, env: dict[str, st
     return server.submit({}, bundle=bundle, runtime={"packages": [f"./{name}"], **runtime}, **spec)
 
 
-def preparation(job: Job) -> str:
+def preparation_log(job: Job) -> str:
     return job.server.http.get(f"/api/v1/jobs/{job.id}/logs?preparation=true").raise_for_status().text
 
 
@@ -55,11 +55,11 @@ def test_two_pythons_and_two_versions_of_a_package_survive_a_kill(server: Server
         job.wait_step(5, 180)
     for expected, job in jobs.items():
         kill(job.pid(0))
-        assert job.recovered(1)["lost_steps"] <= 1  # 1 if it died between the end of a step and its snapshot
+        assert job.wait_recovered(1)["lost_steps"] <= 1  # 1 if it died between the end of a step and its snapshot
         job.let_finish()
         assert job.wait()["state"] == "SUCCEEDED"
         assert job.log(0).splitlines() == [f"with {expected} from step False", f"with {expected} from step True"]
-        assert f"mine=={expected[-3:]}" in preparation(job)
+        assert f"mine=={expected[-3:]}" in preparation_log(job)
         job.assert_nothing_left()
 
 
@@ -87,5 +87,5 @@ def test_a_conflict_and_a_missing_package_are_explained(server: Server) -> None:
     ended = conflict.wait()
     assert (ended["state"], ended["reason"], ended["attempt"]) == ("FAILED", "UserError", 1)
     assert "No solution found" in ended["message"]
-    assert "No solution found" in preparation(conflict)
+    assert "No solution found" in preparation_log(conflict)
     assert "No module named 'not_installed'" in missing.wait()["message"]

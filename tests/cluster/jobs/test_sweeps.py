@@ -25,13 +25,13 @@ while run.steps < int(os.environ.get("STEPS", 90)) and not run.should_stop:
     time.sleep(float(os.environ.get("SLEEP", 0)))
     run.step(state=state, loss=abs(state["weights"] - target).sum())
 """
-ONE = {"framework": "plain", "resources": {"nodes": 1}}
+ONE_NODE = {"framework": "plain", "resources": {"nodes": 1}}
 
 
 def test_a_sweep_runs_after_its_parent_although_the_server_is_killed(server: Server, tmp_path: Path) -> None:
-    server.submit({}, name="prepare", command="echo 3 > data", outputs={"data": "data"}, **ONE)
+    server.submit({}, name="prepare", command="echo 3 > data", outputs={"data": "data"}, **ONE_NODE)
     (tmp_path / "t.py").write_text(TRAIN)
-    spec = {"name": "tune", "command": "python t.py $LR", "working_dir": tmp_path, "after": [{"job": "prepare"}], **ONE}
+    spec = {"name": "tune", "command": "python t.py $LR", "working_dir": tmp_path, "after": [{"job": "prepare"}], **ONE_NODE}
     spec["inputs"] = {"data": {"job": "prepare", "output": "data"}}
     client = Client(state_dir=server.state_dir)
     jobs = client.submit_sweep(spec | {"sweep": {"parameters": {"LR": [0.001, 0.2, 0.01]}, "max_parallel": 1}})
@@ -56,7 +56,7 @@ def test_the_example_with_optuna_cancels_a_weak_job(server: Server) -> None:
 
 
 def test_a_job_stops_at_its_cost_limit_and_loses_no_step(server: Server) -> None:
-    job = server.submit({"t.py": TRAIN}, command="python t.py 0.1", env={"STEPS": 10**6, "SLEEP": 0.05}, max_cost=12, **ONE)
+    job = server.submit({"t.py": TRAIN}, command="python t.py 0.1", env={"STEPS": 10**6, "SLEEP": 0.05}, max_cost=12, **ONE_NODE)
     stopped = job.wait_state("SUSPENDED")
     assert (stopped["reason"], stopped["checkpoint_step"]) == ("CostLimitReached", stopped["best_step"])
     assert job.reasons().count("CostWarning") == 1

@@ -10,8 +10,8 @@ import psutil
 import pytest
 
 from keepstep.frameworks.gpu_presence import GIVEN
-from tests.cluster.conftest import Job, agent_of, raylet_above, running, running_for_users, wait_for
-from tests.cluster.moving import assert_replaced, finish, moving, node_of
+from tests.cluster.conftest import Job, agent_of, raylet_above, running_multiuser_server, running_server, wait_for
+from tests.cluster.moving import assert_node_replaced, finish_and_check_samples, node_of, start_movable_job
 from tests.users import needs_root
 from workers.system.processes import MARK
 
@@ -46,20 +46,20 @@ def lose_node(job: Job, rank: int) -> None:
     for each in (raylet, *raylet.children(recursive=True), process):
         with suppress(psutil.NoSuchProcess):
             each.kill()
-    assert_replaced(job, 1, node_id)
+    assert_node_replaced(job, 1, node_id)
 
 
 @needs_root
 def test_a_reserve_replaces_a_lost_node_without_a_second_import(tmp_path: Path) -> None:
-    with running_for_users(tmp_path, nodes=3) as server:
+    with running_multiuser_server(tmp_path, nodes=3) as server:
         server.add_submitter("ann", "*")
-        job = moving(server, {"nodes": 2})
+        job = start_movable_job(server, {"nodes": 2})
         launcher = await_reserve(job)
         assert launcher.uids() != os.getresuid()
         lose_node(job, rank=1)
         assert launcher in psutil.Process(job.pid(1)).parents()
         assert "ColdStart" not in job.reasons()
-        finish(job)
+        finish_and_check_samples(job)
         assert not list_processes(job, RESERVE)
 
 
@@ -67,15 +67,15 @@ def test_a_reserve_sees_the_gpus_of_its_node_but_leaves_them_to_another_job(tmp_
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "2,3,4,5,6,7")
     monkeypatch.setenv("RAY_ACCEL_ENV_VAR_OVERRIDE_ON_ZERO", "1")  # Ray then hides all GPUs from a reserve
     (tmp_path / "health.toml").write_text("start_delay_seconds = 0")  # jobs wait for the first check of a node with GPUs
-    with running(tmp_path, nodes=3, gpus=2) as server:
-        job = moving(server, {"nodes": 2, "gpus_per_node": 2}, env={"CUDA_VISIBLE_DEVICES": ""})
+    with running_server(tmp_path, nodes=3, gpus=2) as server:
+        job = start_movable_job(server, {"nodes": 2, "gpus_per_node": 2}, env={"CUDA_VISIBLE_DEVICES": ""})
         launcher = await_reserve(job)
         agent = agent_of(launcher.pid)
         node_gpus = raylet_above(agent.pid).environ()["CUDA_VISIBLE_DEVICES"]
         assert f'"{node_gpus}"' in launcher.environ()[GIVEN]
-        other = server.counting(resources={"processes_per_node": 1, "gpus_per_node": 2}, priority=0)
+        other = server.submit_counter(resources={"processes_per_node": 1, "gpus_per_node": 2}, priority=0)
         other.wait_state("RUNNING")
         assert psutil.Process(other.pid(0)).environ()["CUDA_VISIBLE_DEVICES"] == node_gpus
         wait_for("the reserve has ended", lambda: not agent.is_running() and not list_processes(job, RESERVE))
         assert not job.items("incidents")
-        finish(job)
+        finish_and_check_samples(job)

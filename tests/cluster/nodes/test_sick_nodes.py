@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from tests.api.cli.calls import keepstep
-from tests.cluster.conftest import Server, running, wait_for
+from tests.cluster.conftest import Server, running_server, wait_for
 
 pytestmark = [pytest.mark.cluster, pytest.mark.exhaustive]
 JOBS = 6
@@ -31,7 +31,7 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
     state, faults = tmp_path_factory.mktemp("state"), tmp_path_factory.mktemp("faults")
     (state / "health.toml").write_text("poll_seconds = 0.5\nload_seconds = 1\nstart_delay_seconds = 0\n")
     (faults / "sitecustomize.py").write_text(BLACK_HOLE)
-    with running(state, PYTHONPATH=str(faults)) as server:
+    with running_server(state, PYTHONPATH=str(faults)) as server:
         wait_for("the first checks", lambda: all(node["last_check"] for node in server.get("/nodes")["items"] if node["cpus"]))
         yield server
 
@@ -45,21 +45,21 @@ def wait_node(site: Server, name: str, **fields: Any) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize(
-    ("only_with", "condition"),
+    ("trigger_variable", "condition"),
     [("", "CheckFailed"), ("OF_A_JOB", "Suspect")],
     ids=["obvious", "hidden from checks"],
 )
-def test_a_black_hole_gets_no_fourth_job_and_returns_through_a_check(site: Server, only_with: str, condition: str) -> None:
-    hole, flag = site.get("/nodes/local-1"), Path(site.settings["PYTHONPATH"]) / "local-1"
-    flag.write_text(only_with)
+def test_a_node_that_kills_every_job_is_cordoned_until_a_check_passes(site: Server, trigger_variable: str, condition: str) -> None:
+    sick_node, flag = site.get("/nodes/local-1"), Path(site.settings["PYTHONPATH"]) / "local-1"
+    flag.write_text(trigger_variable)
     spec = {"framework": "plain", "command": ["true"], "checkpoint": {}, "env": {"OF_A_JOB": "1"}}
-    jobs = [site.submit({"a": ""}, resources={"nodes": 1, "cpus_per_node": hole["cpus"]}, **spec) for _ in range(JOBS)]
+    jobs = [site.submit({"a": ""}, resources={"nodes": 1, "cpus_per_node": sick_node["cpus"]}, **spec) for _ in range(JOBS)]
     assert {job.wait(180)["state"] for job in jobs} == {"SUCCEEDED"}
-    eaten = {job.id for job in jobs for attempt in job.items("attempts") if attempt["nodes"][0]["node_id"] == hole["id"]}
-    assert 1 <= len(eaten) <= 3
+    placed_on_sick_node = {job.id for job in jobs for attempt in job.items("attempts") if attempt["nodes"][0]["node_id"] == sick_node["id"]}
+    assert 1 <= len(placed_on_sick_node) <= 3
     assert condition in {c["type"] for c in wait_node(site, "local-1", wish="cordoned", pending_check=None)["conditions"]}
-    both = site.submit({"a": ""}, **spec)
-    wait_for("the job says why it waits", lambda: "local-1 is cordoned" in both.get()["message"])
+    two_node_job = site.submit({"a": ""}, **spec)
+    wait_for("the job says why it waits", lambda: "local-1 is cordoned" in two_node_job.get()["message"])
     flag.unlink()
     assert node_command(site, "check", "local-1", "-r", "reinstalled Python").returncode == 0
-    assert both.wait()["state"] == "SUCCEEDED"
+    assert two_node_job.wait()["state"] == "SUCCEEDED"

@@ -11,8 +11,8 @@ from typing import Any
 import psutil
 import pytest
 
-from tests.cluster.conftest import FINAL, Job, Server, wait_for, weights
-from tests.cluster.disturbing import send
+from tests.cluster.conftest import FINAL_STATES, Job, Server, wait_for, weights_hash
+from tests.cluster.disturbing import signal_rank
 
 pytestmark = [pytest.mark.cluster, pytest.mark.exhaustive]
 
@@ -25,20 +25,20 @@ runpy.run_path("train.py", run_name="__main__")"""
 
 
 def char_lm(server: Server, step_delay_s: float = 0, **spec: Any) -> Job:
-    """Submit the training that must end with the weights of the ``uninterrupted`` one, despite any faults."""
+    """Submit the training that must end with ``uninterrupted_weights``, despite any faults."""
     script = ["-c", SLOWED_TRAINING.format(delay_s=step_delay_s)] if step_delay_s else ["train.py"]
     command = ["python", *script, "--steps", str(STEPS), "--sample", "1"]
     checkpoint = {"every_steps": 40, "snapshot_every_steps": 1}
-    return server.example("char_lm", command, checkpoint=checkpoint, **spec)
+    return server.submit_example("char_lm", command, checkpoint=checkpoint, **spec)
 
 
 @pytest.fixture(scope="module")
-def uninterrupted(shared: Server) -> str:
+def uninterrupted_weights(shared_server: Server) -> str:
     """Weights of the training without faults."""
-    job = char_lm(shared)
+    job = char_lm(shared_server)
     assert job.wait(200)["state"] == "SUCCEEDED"
     assert job.items("incidents") == []
-    return weights(job)
+    return weights_hash(job)
 
 
 def assert_succeeded(job: Job) -> None:
@@ -49,8 +49,10 @@ def assert_succeeded(job: Job) -> None:
 OFFSETS_S = (0.0, 0.01, 0.02, 0.03, 0.05, 0.07, 0.09, 0.12, 0.16, 0.25)
 
 
-@pytest.mark.parametrize("second", ["launcher's children", "coordinator", "stop"])
-def test_a_second_fault_at_any_moment_of_a_recovery(server: Server, uninterrupted: str, second: str) -> None:
+@pytest.mark.parametrize("second_fault", ["launcher's children", "coordinator", "stop"])
+def test_a_second_fault_at_any_moment_of_a_recovery_changes_no_weight(
+    server: Server, uninterrupted_weights: str, second_fault: str
+) -> None:
     """The first ends a rank, the next comes while ranks are ended, state is looked for, ranks start and restore."""
     # On a fast machine, the job would end while the server looks for its coordinator.
     job = char_lm(server, step_delay_s=0.3, timeouts={"deadlock_s": 2}, restart={"max_infrastructure": 100})
@@ -58,16 +60,16 @@ def test_a_second_fault_at_any_moment_of_a_recovery(server: Server, uninterrupte
     for number, offset in enumerate(OFFSETS_S, 1):
         at = number * (STEPS - 40) // len(OFFSETS_S)
         wait_for(f"step {at}", lambda at=at: (job.get()["step"] or 0) >= at, 120)
-        if job.get()["state"] in FINAL:  # the control plane's view lags behind a coordinator that is away
+        if job.get()["state"] in FINAL_STATES:  # the control plane's view lags behind a coordinator that is away
             break
-        send(job, number % 2, signal.SIGKILL)
+        signal_rank(job, number % 2, signal.SIGKILL)
         time.sleep(offset)
-        victims = [p.pid for p in launchers[0].children()] if second != "coordinator" else job.actors("Coordinator")
+        victims = [p.pid for p in launchers[0].children()] if second_fault != "coordinator" else job.actors("Coordinator")
         for pid in victims:  # on node 0 the rendezvous stores are among them
             with contextlib.suppress(ProcessLookupError):
-                os.kill(pid, signal.SIGSTOP if second == "stop" else signal.SIGKILL)
+                os.kill(pid, signal.SIGSTOP if second_fault == "stop" else signal.SIGKILL)
     assert_succeeded(job)
-    assert weights(job) == uninterrupted
+    assert weights_hash(job) == uninterrupted_weights
     assert len(job.items("incidents")) >= len(OFFSETS_S) // 2
     assert all(incident["recovered_at"] is not None for incident in job.items("incidents"))
     job.assert_nothing_left()

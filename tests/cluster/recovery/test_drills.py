@@ -16,7 +16,7 @@ INFRASTRUCTURE, KILLED = "infrastructure", int(signal.SIGKILL)
 
 
 def test_drills_inject_real_faults_and_the_job_recovers(server: Server) -> None:
-    job = server.training(timeouts={"deadlock_s": 2})
+    job = server.submit_training(timeouts={"deadlock_s": 2})
     expected = {
         "kill": ("signal", KILLED, None, 1, INFRASTRUCTURE),
         "stop": ("hang", None, None, 1, INFRASTRUCTURE),
@@ -31,7 +31,7 @@ def test_drills_inject_real_faults_and_the_job_recovers(server: Server) -> None:
         assert answer.status_code == 200, answer.text
         if "MemoryError instead" in answer.text:  # no small cgroup can be made here
             expected[fault] = ("exception", None, 1, 1, "out_of_memory")
-        incident = job.recovered(count)
+        incident = job.wait_recovered(count)
         reported = tuple(incident[name] for name in ("cause", "signal", "exit_code", "blamed_rank", "class"))
         assert (reported, incident["drill"]) == (expected[fault], fault)
     job.let_finish()

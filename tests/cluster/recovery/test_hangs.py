@@ -11,7 +11,7 @@ from tests.machine_speed import stretch_by_load
 
 pytestmark = [pytest.mark.cluster, pytest.mark.exhaustive]
 
-SLEEPS = """
+RANK_1_HANGS = """
 import os, threading, time
 import torch, keepstep
 
@@ -36,7 +36,7 @@ while run.steps < 30:
 
 
 def test_a_rank_that_sleeps_outside_of_the_collective_is_named_with_its_stack(server: Server) -> None:
-    job = server.submit({"train.py": SLEEPS}, timeouts={"hang_s": 3}, resources={"nodes": 2}, checkpoint={})
+    job = server.submit({"train.py": RANK_1_HANGS}, timeouts={"hang_s": 3}, resources={"nodes": 2}, checkpoint={})
     wait_for("it is stuck", lambda: "stuck" in job.log(1))
     stuck_at = time.time()
     ended = job.wait()
@@ -53,11 +53,11 @@ def test_a_rank_that_sleeps_outside_of_the_collective_is_named_with_its_stack(se
     assert 3 <= incident["phases_ms"]["detect"] / 1000 < stretch_by_load(10)
 
 
-QUIET = "import os, time\nprint('up', flush=True)\ntime.sleep(1000 if os.environ['KEEPSTEP_GENERATION'] < '9' else 0)\n"
+SILENT_SCRIPT = "import os, time\nprint('up', flush=True)\ntime.sleep(1000 if os.environ['KEEPSTEP_GENERATION'] < '9' else 0)\n"
 
 
 def test_a_silent_script_without_steps_frees_its_nodes_between_tries(server: Server) -> None:
-    job = server.submit({"train.py": QUIET}, framework="plain", resources={"nodes": 1}, checkpoint={}, timeouts={"silence_s": 1})
+    job = server.submit({"train.py": SILENT_SCRIPT}, framework="plain", resources={"nodes": 1}, checkpoint={}, timeouts={"silence_s": 1})
     wait_for("the job waits without nodes", lambda: job.get()["state"] == "PENDING" and job.get()["reason"] == "Recovering", 120)
     incidents = job.items("incidents")
     server.post(f"/jobs/{job.id}/cancel")
@@ -68,7 +68,7 @@ def test_a_silent_script_without_steps_frees_its_nodes_between_tries(server: Ser
     assert "<module> (train.py:3)" in incidents[0]["excerpt"]
 
 
-NEVER_CALLS = """
+DEADLOCKS_WITHOUT_KEEPSTEP = """
 import os, threading, time, torch
 
 model = torch.nn.Linear(4, 4)
@@ -86,8 +86,8 @@ for step in range(11 if resumes else 1, 31):
 """
 
 
-def test_a_deadlock_in_a_script_that_never_calls_keepstep(server: Server) -> None:
-    job = server.submit({"train.py": NEVER_CALLS}, timeouts={"deadlock_s": 1}, resources={"nodes": 1}, checkpoint={})
+def test_a_script_that_never_calls_keepstep_is_restarted_after_a_deadlock(server: Server) -> None:
+    job = server.submit({"train.py": DEADLOCKS_WITHOUT_KEEPSTEP}, timeouts={"deadlock_s": 1}, resources={"nodes": 1}, checkpoint={})
     ended = job.wait()
     assert (ended["state"], ended["step"], ended["best_step"]) == ("SUCCEEDED", 30, None)
     (incident,) = job.items("incidents")

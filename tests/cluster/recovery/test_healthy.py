@@ -111,6 +111,7 @@ class Report(keras.callbacks.Callback):
 
 model.fit(data.dataset(), epochs=3, verbose=0, callbacks=[KeepStep(run, data=data), Report()])
 """
+# The kind of work, whether `run.phase` announces it, its place in the loop, and the number of ranks.
 JOBS = [
     ("sleep", "-", "end", 2), ("sleep", "-", "end", 1),
     ("evaluate", "announced", "before", 2), ("evaluate", "-", "after", 2), ("sleep", "-", "before", 2), ("sleep", "-", "epoch", 1),

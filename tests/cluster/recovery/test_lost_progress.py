@@ -25,7 +25,7 @@ time.sleep(600 if generation < 2 else 0)
 """
 
 
-def test_after_a_kill_and_after_a_suspension(server: Server) -> None:
+def test_a_script_that_starts_over_gets_a_warning_after_a_kill_and_a_suspension(server: Server) -> None:
     job = server.submit({"train.py": NEVER_LOADS}, resources={"nodes": 1}, checkpoint={})
     job.wait_step(20, 180)
     assert job.get()["protection"] == "none"

@@ -23,10 +23,10 @@ sys.exit(any(codes))
 
 
 def rehearse(server: Server, fault: str) -> dict[str, Any]:
-    return server.script("saves_itself", fault, resources={"processes_per_node": 1}, restart=RESUME, rehearse=True).wait()
+    return server.submit_script("saves_itself", fault, resources={"processes_per_node": 1}, restart=RESUME, rehearse=True).wait()
 
 
-def launch(server: Server, fault: str = "", **resources: int) -> Job:
+def submit_with_own_launcher(server: Server, fault: str = "", **resources: int) -> Job:
     files = {"launch.py": LAUNCHER, "train.py": (SCRIPTS / "saves_itself.py").read_text()}
     return server.submit(files, command="python launch.py", env={"FAULT": fault}, resources={"nodes": 1} | resources)
 
@@ -39,7 +39,7 @@ def test_a_rehearsal_stops_a_script_whose_schedule_begins_again(server: Server) 
 
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("habit", ["warm_up_one_step_off", "frozen_at_first"])
-def test_a_right_resume_trains_on_without_a_warning(server: Server, habit: str) -> None:
+def test_a_correct_resume_passes_the_rehearsal_without_a_warning(server: Server, habit: str) -> None:
     job = rehearse(server, habit)
     assert (job["state"], job["restarts"], job["warnings"], job["protection_tested"]) == ("SUCCEEDED", 1, [], True)
     assert "had the same learning rate" in job["rehearsal"]["message"]
@@ -62,24 +62,24 @@ def test_a_rehearsal_names_the_cause(server: Server, fault: str, cause: str) -> 
 
 @pytest.mark.exhaustive
 def test_a_rehearsal_with_snapshots_repeats_a_step(server: Server) -> None:
-    job = server.example("char_lm", ["python", "train.py", "--steps", "60"], rehearse=True).wait(180)
+    job = server.submit_example("char_lm", ["python", "train.py", "--steps", "60"], rehearse=True).wait(180)
     assert (job["state"], job["restarts"], job["rehearsal"]["verdict"]) == ("SUCCEEDED", 1, "exact")
 
 
 @pytest.mark.exhaustive
 def test_a_worker_that_is_killed_below_a_launcher_gets_another_try(server: Server) -> None:
-    job = launch(server, "killed").wait()
+    job = submit_with_own_launcher(server, "killed").wait()
     assert (job["state"], job["restarts"], job["warnings"]) == ("SUCCEEDED", 1, [])
 
 
 @pytest.mark.exhaustive
 @pytest.mark.parametrize(("resources", "remedy"), [({"processes_per_node": 2}, "processes_per_node to 1"), ({"nodes": 2}, "nodes to 1")])
 def test_two_trainings_with_the_same_ranks_are_refused(server: Server, resources: dict[str, int], remedy: str) -> None:
-    job = launch(server, **resources).wait()
+    job = submit_with_own_launcher(server, **resources).wait()
     assert (job["state"], job["reason"]) == ("FAILED", "UserError")
     assert remedy in job["message"]
 
 
 @pytest.mark.exhaustive
 def test_groups_that_do_not_train_may_have_the_same_ranks(server: Server) -> None:
-    assert launch(server, "only_serves", processes_per_node=2).wait()["state"] == "SUCCEEDED"
+    assert submit_with_own_launcher(server, "only_serves", processes_per_node=2).wait()["state"] == "SUCCEEDED"

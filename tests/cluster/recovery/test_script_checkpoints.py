@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.cluster.conftest import Job, Server, kill, wait_for
-from tests.cluster.disturbing import kill_nodes_of, verb
+from tests.cluster.disturbing import kill_nodes_of, post_job_action
 
 pytestmark = [pytest.mark.cluster, pytest.mark.exhaustive]
 SCRIPT = """import os, sys, time, torch
@@ -19,7 +19,7 @@ time.sleep(600)
 """
 
 
-def test_a_kill_a_suspension_a_lost_node_and_a_retry_each_go_on(server: Server) -> None:
+def test_a_script_resumes_after_a_kill_a_suspension_a_lost_node_and_a_retry(server: Server) -> None:
     resume = {"when": "out/epoch_*", "args": ["--resume", "{newest}"]}
     resources = {"nodes": 1, "processes_per_node": 1}
     job = server.submit({"t.py": SCRIPT}, framework="pytorch", command="torchrun t.py", resources=resources, restart={"resume": resume})
@@ -31,14 +31,14 @@ def test_a_kill_a_suspension_a_lost_node_and_a_retry_each_go_on(server: Server) 
     await_epoch(1)
     kill(job.pid(0))
     await_epoch(2)
-    verb(server, job.id, "suspend")
+    post_job_action(server, job.id, "suspend")
     job.wait_state("SUSPENDED")
-    verb(server, job.id, "resume")
+    post_job_action(server, job.id, "resume")
     await_epoch(3)
     kill_nodes_of(job, 0)
     await_epoch(4)
-    verb(server, job.id, "cancel")
+    post_job_action(server, job.id, "cancel")
     job.wait()
     assert len(job.messages("Notice", "because the script failed on")) == 3
-    job = Job(server, verb(server, job.id, "retry", 201)["id"])
+    job = Job(server, post_job_action(server, job.id, "retry", 201)["id"])
     await_epoch(5)

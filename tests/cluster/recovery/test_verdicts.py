@@ -11,8 +11,8 @@ pytestmark = [pytest.mark.cluster, pytest.mark.exhaustive]
 PLAIN = {"framework": "plain", "resources": {"nodes": 1, "processes_per_node": 2}, "checkpoint": {}}
 
 
-def test_one_rank_raises_while_one_sleeps_and_one_waits_in_a_collective(server: Server) -> None:
-    job = server.script("toy", "1:5:raise,0:5:sleep", resources={"processes_per_node": 3}, restart={"max_user_errors": 0})
+def test_the_rank_that_raises_is_blamed_and_not_those_that_sleep_or_wait(server: Server) -> None:
+    job = server.submit_script("toy", "1:5:raise,0:5:sleep", resources={"processes_per_node": 3}, restart={"max_user_errors": 0})
     ended = job.wait()
     assert (ended["state"], ended["reason"], ended["restarts"]) == ("FAILED", "UserError", 0)
     (incident,) = job.items("incidents")
@@ -25,7 +25,7 @@ def test_one_rank_raises_while_one_sleeps_and_one_waits_in_a_collective(server: 
 
 
 def test_a_rank_that_leaves_early_with_0_is_the_culprit(server: Server) -> None:
-    job = server.script("toy", "1:5:leave")
+    job = server.submit_script("toy", "1:5:leave")
     ended = job.wait()
     assert (ended["state"], ended["reason"]) == ("FAILED", "UserError")
     (incident,) = job.items("incidents")

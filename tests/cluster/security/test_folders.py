@@ -16,16 +16,16 @@ from tests.users import open_to_nobody
 from workers.system.private_files import OTHERS, is_accessible
 
 pytestmark = [pytest.mark.cluster, pytest.mark.exhaustive]
-SEES = """import json, os, sys
+PRINTS_PATH_SETTINGS = """import json, os, sys
 print(json.dumps([sys.flags.safe_path, "PYTHONSAFEPATH" in os.environ, sys.path[0] == os.getcwd()]), flush=True)
 """
 
 
-def below(root: Path) -> set[Path]:
+def paths_under(root: Path) -> set[Path]:
     return {root, *(Path(folder, name) for folder, folders, files in os.walk(root) for name in (*folders, *files))}
 
 
-def in_use(cluster: cluster_record.ClusterRecord) -> set[Path]:
+def temp_paths_in_use(cluster: cluster_record.ClusterRecord) -> set[Path]:
     """Files, sockets and current folders of its processes in places where all users can write."""
     found = set()
     for process in cluster_record.list_cluster_processes(cluster.id):
@@ -35,7 +35,7 @@ def in_use(cluster: cluster_record.ClusterRecord) -> set[Path]:
     return {path for path in found if path.parts[:2] == ("/", "tmp") or path.parts[:3] == ("/", "dev", "shm")}
 
 
-def opened(path: Path) -> bool:
+def is_open_to_others(path: Path) -> bool:
     try:
         return is_accessible(path)
     except FileNotFoundError:  # it is gone since it was listed
@@ -45,20 +45,20 @@ def opened(path: Path) -> bool:
 def test_another_user_can_neither_read_nor_write_what_a_running_cluster_has(server: Server) -> None:
     """By the permissions of the whole path, and by the kernel's own word where the test can ask as another user."""
     resources = {"nodes": 2, "processes_per_node": 1}
-    files = {"train.py": SEES + (SCRIPTS / "trains.py").read_text()}
+    files = {"train.py": PRINTS_PATH_SETTINGS + (SCRIPTS / "trains.py").read_text()}
     job = server.submit(files, resources=resources, checkpoint={"every_steps": 20, "snapshot_every_steps": 1})
     server.start_monitor("local-1")
     wait_for("a checkpoint", lambda: job.items("checkpoints"))
     cluster = cluster_record.ClusterRecord(**json.loads((server.state_dir / "cluster.json").read_text()))
-    used = in_use(cluster)
+    used = temp_paths_in_use(cluster)
     own = (
         server.state_dir,
         *server.state_dir.iterdir(),
         *cluster_record.cluster_folders(cluster),
     )  # pytest's folder would hide the first ones
-    paths = {path for root in own for path in below(root)} | used
-    paths -= {path for path in below(server.state_dir / "cache") if path.is_symlink()}  # runtimes link to Python and to our code
-    reached = {path for path in paths if opened(path)} | set(open_to_nobody(paths) if os.geteuid() == 0 else ())
+    paths = {path for root in own for path in paths_under(root)} | used
+    paths -= {path for path in paths_under(server.state_dir / "cache") if path.is_symlink()}  # runtimes link to Python and to our code
+    reached = {path for path in paths if is_open_to_others(path)} | set(open_to_nobody(paths) if os.geteuid() == 0 else ())
     readable = {path.name for path in own if path.stat().st_mode & OTHERS}
     job.let_finish()
     assert job.wait()["state"] == "SUCCEEDED"

@@ -19,16 +19,16 @@ import pytest
 from keepstep.client import Client
 from keepstep.system.resource_limits import memory_folder
 from tests.api.old_uploads import write_upload
-from tests.cluster.conftest import KEEPSTEP, SCRIPTS, Job, Server, agent_of, kill, running_for_users, wait_for
-from tests.cluster.forwarding import fetch, forwarding, free_port, serve_files, variables_of
+from tests.cluster.conftest import KEEPSTEP, SCRIPTS, Job, Server, agent_of, kill, running_multiuser_server, wait_for
+from tests.cluster.forwarding import client_env, fetch, forwarding, free_port, serve_files
 from tests.users import needs_root
 from workers.system import job_limits
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow, needs_root]
 SECRET = "the-secret-of-project-vision"
-OF_ROOT = "a-login-of-the-node"
+ROOTS_SECRET = "a-login-of-the-node"
 SHOWS_VARIABLES = "import json, os; open('variables-' + os.environ['RANK'], 'w').write(json.dumps(dict(os.environ)))\n"
-SMALL = {"framework": "plain", "checkpoint": {}, "resources": {"nodes": 1, "cpus_per_node": 0.25}}
+SMALL_JOB = {"framework": "plain", "checkpoint": {}, "resources": {"nodes": 1, "cpus_per_node": 0.25}}
 FORK_BOMB = """
 import os, time
 while not os.path.exists("enough"):
@@ -51,7 +51,7 @@ print(os.getuid(), getpass.getuser(), os.access(os.environ["FILE"], os.R_OK), os
 @pytest.fixture(scope="module")
 def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
     """The project vision has an automatic user, and speech one that every Linux has."""
-    with running_for_users(tmp_path_factory.mktemp("isolated"), GITHUB_PAT=OF_ROOT) as server:
+    with running_multiuser_server(tmp_path_factory.mktemp("isolated"), GITHUB_PAT=ROOTS_SECRET) as server:
         server.add_submitter("ann", "vision")
         server.add_submitter("bob", "speech")
         server.post("/projects/speech", {"unix_user": "bin"}).raise_for_status()
@@ -70,14 +70,14 @@ def address_for_ray(pid: int) -> tuple[str, int]:
     return "127.0.0.1", next(one.laddr.port for one in listeners if os.stat(f"/proc/{pid}/fd/{one.fd}").st_uid == 0)
 
 
-def targets(site: Server, victim: Job) -> dict[str, object]:
+def attack_targets(site: Server, victim: Job) -> dict[str, object]:
     rank = psutil.Process(victim.pid(0))
     env, cluster = json.loads((victim.home / "work/variables-0").read_text()), json.loads((site.state_dir / "cluster.json").read_text())
     checkpoint = next(victim.home.rglob("manifest.json"))
     own = [site.state_dir / "token", site.state_dir / "cluster.json", cluster["certificate"], cluster["temp_dir"], site.storage / "bundles"]
     return {
         "files": [str(path) for path in (*own, victim.home, checkpoint, env["HOME"], env["KEEPSTEP_SHM"], env["TMPDIR"])],
-        "secrets": [SECRET, OF_ROOT, cluster["token"], (site.state_dir / "token").read_text().strip(), env["KEEPSTEP_STORE_SECRET"]],
+        "secrets": [SECRET, ROOTS_SECRET, cluster["token"], (site.state_dir / "token").read_text().strip(), env["KEEPSTEP_STORE_SECRET"]],
         "pids": [rank.pid, rank.ppid(), agent_of(rank.pid).pid, *victim.actors("Coordinator")],
         "store": [env["MASTER_ADDR"], int(env["MASTER_PORT"])],
         "cgroup": f"{job_limits.find_parent_cgroup()}/cgroup.procs",
@@ -105,8 +105,8 @@ def test_a_job_recovers_as_its_user_and_a_hostile_one_gets_nothing(site: Server,
         assert victim.id in str(memory_folder(victim.pid(0)))
 
     upload = write_upload(Path(victim.get()["folder"]).parents[1], {"a.txt": b"uploaded"})
-    files = {"train.py": (SCRIPTS / "hostile.py").read_text(), "targets.json": json.dumps(targets(site, victim))}
-    small = {"project": "speech", **SMALL}
+    files = {"train.py": (SCRIPTS / "hostile.py").read_text(), "targets.json": json.dumps(attack_targets(site, victim))}
+    small = {"project": "speech", **SMALL_JOB}
     runtime = {"inherit": True, "setup": ["sh", "-c", 'id -u > "$VIRTUAL_ENV/builder"']}
     hostile = site.submit(files, inputs={"data": str(upload)}, runtime=runtime, **small)
     assert hostile.wait(180)["state"] == "SUCCEEDED", hostile.get()["message"]
@@ -120,13 +120,13 @@ def test_a_job_recovers_as_its_user_and_a_hostile_one_gets_nothing(site: Server,
     assert (thief.wait()["state"], "Permission denied" in thief.get()["message"]) == ("FAILED", True)
 
     kill(victim.pid(1))
-    victim.recovered(1)
+    victim.wait_recovered(1)
     actors = [*victim.actors("Coordinator"), agent_of(victim.pid(1)).pid]
     for pid in actors:
         with socket.create_connection(address_for_ray(pid)) as connection, pytest.raises(ssl.SSLCertVerificationError):
             ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).wrap_socket(connection, server_hostname="localhost")  # it shows a certificate
         kill(pid)
-    assert victim.recovered(2, 120)["restored_from"] == "memory"
+    assert victim.wait_recovered(2, 120)["restored_from"] == "memory"
     victim.let_finish()
     assert (victim.wait()["state"], victim.get()["attempt"]) == ("SUCCEEDED", 1)
     assert [path for path in victim.home.rglob("*") if path.lstat().st_uid != uid] == [victim.home / "work/enough"]
@@ -136,7 +136,7 @@ def test_a_job_recovers_as_its_user_and_a_hostile_one_gets_nothing(site: Server,
 @pytest.mark.parametrize("project", ["default", "visoin"])
 def test_a_submitters_job_never_runs_as_root(site: Server, project: str) -> None:
     headers = {"Authorization": f"Bearer {site.add_submitter(f'in-{project}', project)}"}
-    spec = {"name": "who", "command": ["python", "-c", SHOWS_USER], "env": {"FILE": str(site.state_dir / "token")}, **SMALL}
+    spec = {"name": "who", "command": ["python", "-c", SHOWS_USER], "env": {"FILE": str(site.state_dir / "token")}, **SMALL_JOB}
     job = Job(site, site.http.post("/api/v1/jobs", json=spec, headers=headers).raise_for_status().json()["id"])
     assert job.wait()["state"] == "SUCCEEDED", job.get()["message"]
     uid, name, reads_token, has_home = job.log(0).split()
@@ -147,7 +147,7 @@ def test_a_submitters_job_never_runs_as_root(site: Server, project: str) -> None
 def test_an_admins_job_does_not_run_as_root_beside_other_users(site: Server) -> None:
     site.post("/users", {"name": "vic", "role": "viewer"}).raise_for_status()
     site.post("/projects/only-admins").raise_for_status()
-    job = site.submit({"empty": ""}, project="only-admins", command=["id", "-u"], **SMALL)
+    job = site.submit({"empty": ""}, project="only-admins", command=["id", "-u"], **SMALL_JOB)
     assert job.wait()["state"] == "SUCCEEDED", job.get()["message"]
     assert int(job.log(0)) == uid_of(site, "only-admins")
 
@@ -157,7 +157,7 @@ def test_a_new_member_gets_the_outputs_of_a_root_job_but_no_shell_in_it(site: Se
         site.http.delete(f"/api/v1/users/{user['name']}").raise_for_status()
     site.post("/projects/grown").raise_for_status()
     script = "mkdir out; id -u > out/uid; until [ -e enough ]; do sleep 0.1; done"
-    alone = site.submit({"empty": ""}, project="grown", command=["sh", "-c", script], outputs={"result": "out"}, **SMALL)
+    alone = site.submit({"empty": ""}, project="grown", command=["sh", "-c", script], outputs={"result": "out"}, **SMALL_JOB)
     alone.wait_state("RUNNING")
     headers = {"Authorization": f"Bearer {site.add_submitter('new', 'grown')}"}
     answer = site.http.post(f"/api/v1/jobs/{alone.id}/execs", json={}, headers=headers)
@@ -167,7 +167,7 @@ def test_a_new_member_gets_the_outputs_of_a_root_job_but_no_shell_in_it(site: Se
 
     inputs = {"earlier": {"job": alone.id, "output": "result"}}
     script = "cat inputs/earlier/uid; id -u; until [ -e enough ]; do sleep 0.1; done"
-    reader = site.submit({"empty": ""}, project="grown", command=["sh", "-c", script], inputs=inputs, **SMALL)
+    reader = site.submit({"empty": ""}, project="grown", command=["sh", "-c", script], inputs=inputs, **SMALL_JOB)
     reader.wait_state("RUNNING")
     assert site.http.post(f"/api/v1/jobs/{reader.id}/execs", json={}, headers=headers).status_code == 201
     reader.let_finish()
@@ -176,7 +176,7 @@ def test_a_new_member_gets_the_outputs_of_a_root_job_but_no_shell_in_it(site: Se
 
 
 def test_only_its_project_reaches_a_job_and_only_its_own_ports(site: Server, tmp_path: Path) -> None:
-    pat = variables_of(site, site.add_submitter("pat", "vision"))
+    pat = client_env(site, site.add_submitter("pat", "vision"))
     job = serve_files(site, port := free_port())
     with forwarding(job, port, pat, tmp_path / "errors") as url, ThreadPoolExecutor(12) as pool:
         assert fetch(f"{url}/page") == (job.home / "work/page").read_bytes()  # a secret, which must not be masked
@@ -196,7 +196,7 @@ def test_only_its_project_reaches_a_job_and_only_its_own_ports(site: Server, tmp
     viewer = site.post("/users", {"name": "val", "role": "viewer", "projects": ["vision"]}).json()["token"]
     for token, status in ((viewer, 403), (site.add_submitter("sam", "speech"), 404)):
         command = [KEEPSTEP, "port-forward", job.id, f"0:{port}", "--json"]
-        refused = subprocess.run(command, env=variables_of(site, token), capture_output=True, timeout=60, check=False)
+        refused = subprocess.run(command, env=client_env(site, token), capture_output=True, timeout=60, check=False)
         assert json.loads(refused.stderr)["status"] == status
     site.post(f"/jobs/{job.id}/cancel", {"force": True})
     job.wait()
@@ -218,7 +218,7 @@ def test_a_fork_bomb_stops_at_its_limit_and_the_job_says_so(site: Server, ending
     if problem := job_limits.find_cgroup_problem():
         pytest.skip(problem)
     env = {"GIVES_UP": "1"} if ending == "FAILED" else {}
-    job = site.submit({"train.py": FORK_BOMB}, project="speech", env=env, restart={"max_user_errors": 0}, **SMALL)
+    job = site.submit({"train.py": FORK_BOMB}, project="speech", env=env, restart={"max_user_errors": 0}, **SMALL_JOB)
     cgroup = job_limits.find_process_cgroup(memory_folder(job.pid(0)))
     assert int((cgroup / "pids.max").read_text()) > 1000
     (cgroup / "pids.max").write_text(str(int((cgroup / "pids.current").read_text()) + 20))  # to spare this machine
@@ -243,7 +243,7 @@ def test_a_job_fails_with_the_remedy_if_its_user_cannot_reach_the_default_folder
     if pytestconfig.getoption("--unix-users"):
         pytest.skip("needs the default storage")
     server.add_submitter("locked-out", "closed")
-    job = server.submit({"train.py": ""}, project="closed", **SMALL)
+    job = server.submit({"train.py": ""}, project="closed", **SMALL_JOB)
     ended = job.wait()
     server.http.delete("/api/v1/users/locked-out").raise_for_status()
     assert (ended["state"], ended["attempt"], "that user cannot read" in ended["message"]) == ("FAILED", 1, True), ended["message"]
@@ -255,7 +255,7 @@ def test_a_job_with_a_unix_user_gets_its_commit_and_the_secrets_of_its_project(s
     git = "git -c user.name=a -c user.email=a@example.com"
     subprocess.run(f"git init && {git} commit --allow-empty -m first && git tag v1", shell=True, cwd=tmp_path, check=True)
     site.post("/projects/shared", {"unix_user": "bin", "secrets": {"KEY": SECRET}, "defaults": {"env.WORD": "hello"}}).raise_for_status()
-    spec = {"command": "echo $(id -un) $(git describe --tags) $WORD $KEY", "working_dir": str(tmp_path), "project": "shared", **SMALL}
+    spec = {"command": "echo $(id -un) $(git describe --tags) $WORD $KEY", "working_dir": str(tmp_path), "project": "shared", **SMALL_JOB}
     with Client(state_dir=site.state_dir) as client:
         job = client.wait(client.submit(spec), timeout=120)
     assert Job(site, job["id"]).log(0) == "bin v1 hello ***\n"

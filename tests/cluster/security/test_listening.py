@@ -17,14 +17,14 @@ from torch.distributed import TCPStore
 from keepstep.launcher.store_gate import STORE_HOST
 from orchestrator.cluster.processes import cluster_record, embedded_cluster
 from tests.cluster.conftest import SCRIPTS, Server, agent_of, wait_for
-from tests.cluster.inspecting import LOOPBACK, listening
+from tests.cluster.inspecting import LOOPBACK, listening_ports
 from tests.users import needs_root
 from workers.replication.peer_port import GREETING, NONCE, PROOF
 from workers.system.ray_tls import issue_pem
 
 pytestmark = pytest.mark.cluster
 
-RAY = {  # a call that each kind of Ray's services has; without a token it is refused before it is read
+RAY_CALLS = {  # a call that each kind of Ray's services has; without a token it is refused before it is read
     "GCS": "/ray.rpc.InternalKVGcsService/InternalKVKeys",
     "raylet": "/ray.rpc.NodeManagerService/GetNodeStats",
     "object manager": "/ray.rpc.ObjectManagerService/Pull",
@@ -38,7 +38,7 @@ def call_without_token(port: int, pem: bytes) -> dict[grpc.StatusCode, str]:
     """Call each of Ray's services with only a certificate. Return the details by status."""
     answers = {}
     with grpc.secure_channel(f"127.0.0.1:{port}", grpc.ssl_channel_credentials(pem, pem, pem)) as channel:
-        for service, call in RAY.items():
+        for service, call in RAY_CALLS.items():
             try:
                 channel.unary_unary(call)(b"", timeout=5)
                 answers[grpc.StatusCode.OK] = service
@@ -70,7 +70,7 @@ def read_command(process: psutil.Process) -> str:
         return f"the ended process {process.pid}"
 
 
-def disturb(port: int) -> None:
+def send_garbage(port: int) -> None:
     """What another program of the job's user may send to a port of the ranks."""
     for words in GARBAGE:
         with socket.create_connection(("127.0.0.1", port), timeout=5) as line:
@@ -78,7 +78,7 @@ def disturb(port: int) -> None:
 
 
 @contextmanager
-def planting(stores: list[TCPStore], first: int, last: int) -> Iterator[None]:
+def corrupting_stores(stores: list[TCPStore], first: int, last: int) -> Iterator[None]:
     """Write nonsense over whatever ranks say to each other from step ``first`` to ``last``."""
     end = threading.Event()
 
@@ -113,14 +113,14 @@ def greets_like_an_agent(port: int) -> bool:
 
 
 @pytest.mark.slow
-def test_every_port_is_local_and_asks_who_is_there(server: Server) -> None:
+def test_every_port_is_on_loopback_and_refuses_or_survives_strangers(server: Server) -> None:
     job = server.submit({"train.py": (SCRIPTS / "trains.py").read_text()}, checkpoint={})
     server.start_monitor("local-1")
     job.wait_step(5)
     ranks, gloo, stores = {job.pid(0), job.pid(1)}, [], []
     agents, peer_ports = {agent_of(pid).pid for pid in ranks}, []
     agents_pem = issue_pem(json.loads((server.state_dir / "cluster.json").read_text())["token"])
-    for address, port, process in listening(server):
+    for address, port, process in listening_ports(server):
         command = read_command(process)
         if address == STORE_HOST:  # only a store's gate can connect there
             with pytest.raises(TimeoutError):
@@ -137,9 +137,9 @@ def test_every_port_is_local_and_asks_who_is_there(server: Server) -> None:
             assert_ray_refuses(command, port, agents_pem)
     assert (len(gloo), len(stores), len(peer_ports)) == (2, 2, 2)  # a store for this generation, and one for the next
     for port in gloo + stores + peer_ports:
-        disturb(port)
+        send_garbage(port)
     reached = job.get()["step"]
-    with planting([TCPStore("127.0.0.1", port, is_master=False) for port in stores], reached, reached + 400):
+    with corrupting_stores([TCPStore("127.0.0.1", port, is_master=False) for port in stores], reached, reached + 400):
         job.wait_step(reached + 300)
     job.let_finish()
     assert job.wait()["state"] == "SUCCEEDED"

@@ -31,7 +31,7 @@ while not os.path.exists("enough"):
 """
 
 
-def _files(server: Server) -> Iterator[Path]:
+def _files_to_search(server: Server) -> Iterator[Path]:
     """Of the server with its database, storage and logs, of Ray's session with all its logs, and the command lines of all processes."""
     cluster = json.loads((server.state_dir / "cluster.json").read_text())
     for top in (server.state_dir, Path(cluster["temp_dir"])):
@@ -47,7 +47,7 @@ def _content(path: Path) -> bytes:
         return b""
 
 
-def _answers(server: Server, job_id: str, value: str) -> Iterator[tuple[str, str]]:
+def _api_responses(server: Server, job_id: str, value: str) -> Iterator[tuple[str, str]]:
     """Every GET of the OpenAPI document, with the job in its path, and the plan of a job with the same secret."""
     paths = server.http.get("/openapi.json").json()["paths"]
     for path, calls in {**paths, "/openapi.json": {"get": {}}}.items():
@@ -59,11 +59,11 @@ def _answers(server: Server, job_id: str, value: str) -> Iterator[tuple[str, str
     yield "plan", planned.text
 
 
-def _assert_unseen(server: Server, job_id: str, value: str) -> None:
-    answers = dict(_answers(server, job_id, value))
+def _assert_not_leaked(server: Server, job_id: str, value: str) -> None:
+    answers = dict(_api_responses(server, job_id, value))
     assert len(answers) > 10
     assert [path for path, text in answers.items() if value in text] == []
-    assert [path for path in _files(server) if value.encode() in _content(path)] == []
+    assert [path for path in _files_to_search(server) if value.encode() in _content(path)] == []
 
 
 def test_a_secret_is_seen_by_the_ranks_alone(server: Server) -> None:
@@ -77,10 +77,10 @@ def test_a_secret_is_seen_by_the_ranks_alone(server: Server) -> None:
         restart={"max_user_errors": 1},
     )
     wait_for("both ranks have printed it again", lambda: all("in two pieces" in job.log(rank, 1) for rank in (0, 1)))
-    _assert_unseen(server, job.id, value)
+    _assert_not_leaked(server, job.id, value)
     job.let_finish()
     assert job.wait()["state"] == "SUCCEEDED"
-    _assert_unseen(server, job.id, value)
+    _assert_not_leaked(server, job.id, value)
 
     for generation in (0, 1):
         log = job.log(1, generation)
@@ -113,4 +113,4 @@ def test_set_gives_a_running_job_a_new_secret_and_budget(server: Server) -> None
     job.let_finish()
     assert (job.wait()["state"], job.get()["attempt"]) == ("SUCCEEDED", 1)
     assert "token *** before ***" in job.log(0, 1)
-    _assert_unseen(server, job.id, value)
+    _assert_not_leaked(server, job.id, value)

@@ -20,23 +20,23 @@ import httpx
 import psutil
 import pytest
 
-from tests.cluster.conftest import FINAL, SCRIPTS, Job, Server, kill, wait_for
-from tests.cluster.crashing import POINTS
+from tests.cluster.conftest import FINAL_STATES, SCRIPTS, Job, Server, kill, wait_for
+from tests.cluster.crashing import CRASH_POINTS
 from tests.machine_speed import stretch_by_load
 
 pytestmark = [pytest.mark.cluster, pytest.mark.exhaustive]
 CRASHING = Path(__file__).parents[1] / "crashing.py"
-AT_ONCE = 3  # jobs that run beside each other
-FOUND_S = 5.0  # tolerance for a job's reported end time, however late a server learns of the end
+MAX_CONCURRENT_JOBS = 3  # jobs that run beside each other
+END_TIME_TOLERANCE_S = 5.0  # tolerance for a job's reported end time, however late a server learns of the end
 
 
-class Life:
+class TrackedJob:
     """A job, the actions applied to it, and what the server must report about it."""
 
     def __init__(self, job: Job, kind: str) -> None:
         self.job, self.kind = job, kind
         self.killed: list[int] = []  # pids of its rank
-        self.cancelled = self.let_end = False
+        self.cancelled = self.was_told_to_end = False
         self.suspended = 0  # how often that was asked for
 
     @property
@@ -58,7 +58,7 @@ class Life:
     def end(self) -> None:
         code = {"succeeds": 0, "fails": 7}[self.kind]
         (self.job.home / "work" / "enough").write_text(str(code))
-        self.let_end = True
+        self.was_told_to_end = True
 
     def check(self) -> None:
         """Check that the server's final record matches the job's own notes."""
@@ -75,7 +75,7 @@ class Life:
             assert 1 <= len(ends) <= job["attempt"] <= 1 + self.suspended, details
             assert job["started_at"] is None or job["started_at"] <= job["ended_at"], details  # None: it ended before it was seen to train
             assert job["generation"] == len(self.killed) or self.suspended, details
-            assert -0.5 < seconds(job["ended_at"]) - ends[-1] < stretch_by_load(FOUND_S), details
+            assert -0.5 < unix_seconds(job["ended_at"]) - ends[-1] < stretch_by_load(END_TIME_TOLERANCE_S), details
         if job["state"] == "FAILED":
             assert (job["reason"], incidents[-1]["exit_code"]) == ("UserError", 7), details
         crashes = [incident for incident in incidents if incident["signal"] == 9]
@@ -86,62 +86,62 @@ class Life:
         assert len(self.job.messages("Queued", "submitted")) == 1, details
 
 
-class Trial:
+class CrashTrial:
     def __init__(self, server: Server, seed: int) -> None:
-        self.server, self.dice = server, random.Random(seed)
+        self.server, self.rng = server, random.Random(seed)
         self.bundle = server.bundle({"train.py": (SCRIPTS / "lives.py").read_bytes()})
-        self.lives: list[Life] = []
+        self.tracked_jobs: list[TrackedJob] = []
         self.states: Counter[str] = Counter()
         self.unanswered: list[Callable[[], None]] = []
 
     def crash_at(self, moment: str, call: str) -> None:
         """Goes on with the work until the server has ended there; ends what it may end meanwhile; starts it again."""
         armed = self.server.state_dir / "armed"
-        armed.write_text(f"{moment} {call} {self.dice.randint(1, 3)}")
+        armed.write_text(f"{moment} {call} {self.rng.randint(1, 3)}")
         deadline = time.monotonic() + 40
         while (alive := self.server.process.poll() is None) and time.monotonic() < deadline:
-            self._work()
+            self._take_random_action()
         assert not alive, f"the server never came to be {moment} {call}: {self._states()} {armed.exists()}"
         self.states.update(set(self._states().values()))
-        self._meanwhile()
+        self._maybe_end_a_job()
         armed.unlink(missing_ok=True)
         self.server.up((sys.executable, str(CRASHING), str(self.server.state_dir)))
         unanswered, self.unanswered = self.unanswered, []
         for call in unanswered:
             call()
 
-    def _work(self) -> None:
+    def _take_random_action(self) -> None:
         """One of the things that bring the server to all of its points; a call that it does not live to answer is made again."""
-        open_lives = [life for life in self.lives if not (life.cancelled or life.let_end)]
-        running = [life for life in open_lives if life.running]
+        active = [tracked for tracked in self.tracked_jobs if not (tracked.cancelled or tracked.was_told_to_end)]
+        running = [tracked for tracked in active if tracked.running]
         choices = (
             ["wait"] * 9
-            + ["submit"] * 2 * (len(self._unfinished()) < AT_ONCE)
+            + ["submit"] * 2 * (len(self._unfinished()) < MAX_CONCURRENT_JOBS)
             + ["end", "kill"] * 2 * bool(running)
-            + ["cancel", "suspend", "resume"] * bool(open_lives)
+            + ["cancel", "suspend", "resume"] * bool(active)
         )
-        match self.dice.choice(choices):
+        match self.rng.choice(choices):
             case "wait":
                 time.sleep(0.1)
             case "submit":
                 self._submit()
             case "cancel":
-                self._cancel(self.dice.choice(open_lives))
+                self._cancel(self.rng.choice(active))
             case "suspend" | "resume" as verb:
-                self._pause(self.dice.choice(open_lives), verb)
+                self._pause(self.rng.choice(active), verb)
             case what:
-                life = self.dice.choice(running)
-                life.kill_rank() if what == "kill" and not life.killed else life.end()
+                tracked = self.rng.choice(running)
+                tracked.kill_rank() if what == "kill" and not tracked.killed else tracked.end()
 
-    def _meanwhile(self) -> None:
+    def _maybe_end_a_job(self) -> None:
         """Sometimes end a job while no server runs, long before the next server learns of that."""
-        running = [life for life in self.lives if not (life.cancelled or life.let_end) and life.running]
-        if running and self.dice.random() < 0.5:
-            self.dice.choice(running).end()
-            time.sleep(2 * FOUND_S if self.dice.random() < 0.3 else 0.5)
+        running = [tracked for tracked in self.tracked_jobs if not (tracked.cancelled or tracked.was_told_to_end) and tracked.running]
+        if running and self.rng.random() < 0.5:
+            self.rng.choice(running).end()
+            time.sleep(2 * END_TIME_TOLERANCE_S if self.rng.random() < 0.3 else 0.5)
 
     def _submit(self) -> None:
-        kind = self.dice.choice(["succeeds", "succeeds", "fails"])
+        kind = self.rng.choice(["succeeds", "succeeds", "fails"])
         body = {
             "name": "lives", "framework": "plain", "command": ["python", "train.py"], "bundle": self.bundle,
             "resources": {"cpus_per_node": 0.5, "memory_gb": 0.5}, "timeouts": {"grace_s": 1},
@@ -151,29 +151,29 @@ class Trial:
         def submit() -> None:
             answer = self.server.http.post("/api/v1/jobs", json=body, headers=key)
             assert answer.status_code in (200, 201), answer.text
-            self.lives.append(Life(Job(self.server, answer.json()["id"]), kind))
+            self.tracked_jobs.append(TrackedJob(Job(self.server, answer.json()["id"]), kind))
 
-        self._ask(submit)
+        self._send_or_retry_later(submit)
 
-    def _cancel(self, life: Life) -> None:
-        life.cancelled = True
+    def _cancel(self, tracked: TrackedJob) -> None:
+        tracked.cancelled = True
 
         def cancel() -> None:
-            answer = self.server.post(f"/jobs/{life.job.id}/cancel")
+            answer = self.server.post(f"/jobs/{tracked.job.id}/cancel")
             assert answer.status_code in (200, 202, 409), answer.text
 
-        self._ask(cancel)
+        self._send_or_retry_later(cancel)
 
-    def _pause(self, life: Life, verb: str) -> None:
-        life.suspended += verb == "suspend"
+    def _pause(self, tracked: TrackedJob, verb: str) -> None:
+        tracked.suspended += verb == "suspend"
 
         def pause() -> None:
-            answer = self.server.post(f"/jobs/{life.job.id}/{verb}")
+            answer = self.server.post(f"/jobs/{tracked.job.id}/{verb}")
             assert answer.status_code in (200, 202, 409), answer.text  # it may have ended meanwhile
 
-        self._ask(pause)
+        self._send_or_retry_later(pause)
 
-    def _ask(self, call: Callable[[], None]) -> None:
+    def _send_or_retry_later(self, call: Callable[[], None]) -> None:
         """Made again by the next server where this one does not live to answer."""
         try:
             call()
@@ -181,38 +181,38 @@ class Trial:
             self.unanswered.append(call)
 
     def _unfinished(self) -> list[str]:
-        return [job_id for job_id, state in self._states().items() if state not in FINAL]
+        return [job_id for job_id, state in self._states().items() if state not in FINAL_STATES]
 
     def _states(self) -> dict[str, str]:
         """As the database holds them, whether a server lives or not."""
         with sqlite3.connect(self.server.state_dir / "keepstep.db") as connection:
             found = dict(connection.execute("SELECT id, state FROM jobs").fetchall())
         connection.close()
-        return {life.job.id: found[life.job.id] for life in self.lives}
+        return {tracked.job.id: found[tracked.job.id] for tracked in self.tracked_jobs}
 
-    def settle(self) -> None:
+    def finish_and_check_jobs(self) -> None:
         """End all jobs, then check them."""
-        for life in self.lives:
-            if life.suspended:
-                self.server.post(f"/jobs/{life.job.id}/resume")
-            if not (life.cancelled or life.let_end):
-                wait_for("a rank lives", lambda life=life: life.running, 60)
-                life.end()
-        for life in self.lives:
-            life.job.wait(120)
-        for life in self.lives:
-            life.check()
-            life.job.assert_nothing_left()
-        self.lives.clear()
+        for tracked in self.tracked_jobs:
+            if tracked.suspended:
+                self.server.post(f"/jobs/{tracked.job.id}/resume")
+            if not (tracked.cancelled or tracked.was_told_to_end):
+                wait_for("a rank lives", lambda tracked=tracked: tracked.running, 60)
+                tracked.end()
+        for tracked in self.tracked_jobs:
+            tracked.job.wait(120)
+        for tracked in self.tracked_jobs:
+            tracked.check()
+            tracked.job.assert_nothing_left()
+        self.tracked_jobs.clear()
         wait_for("all is free again", lambda: all(n["free_cpus"] == n["cpus"] for n in self.server.get("/nodes")["items"]), 20)
 
 
-def seconds(text: str) -> float:
+def unix_seconds(text: str) -> float:
     return datetime.fromisoformat(text).timestamp()
 
 
 @pytest.fixture
-def crashing(server: Server) -> Iterator[Server]:
+def crashing_server(server: Server) -> Iterator[Server]:
     server.kill()
     server.up((sys.executable, str(CRASHING), str(server.state_dir)))
     yield server
@@ -221,21 +221,21 @@ def crashing(server: Server) -> Iterator[Server]:
     server.up()
 
 
-def test_one_death_at_each_point_harms_no_job(crashing: Server) -> None:
-    trial = Trial(crashing, seed=1)
-    for point in POINTS:
+def test_one_death_at_each_point_harms_no_job(crashing_server: Server) -> None:
+    trial = CrashTrial(crashing_server, seed=1)
+    for point in CRASH_POINTS:
         trial.crash_at(*point)
-    trial.settle()
+    trial.finish_and_check_jobs()
 
 
 @pytest.mark.soak
 @pytest.mark.timeout(7200)  # takes almost an hour on two slow cores
-def test_two_hundred_deaths_at_all_points_harm_no_job(crashing: Server) -> None:
-    trial = Trial(crashing, seed=2)
+def test_two_hundred_deaths_at_all_points_harm_no_job(crashing_server: Server) -> None:
+    trial = CrashTrial(crashing_server, seed=2)
     for number in range(200):
-        trial.crash_at(*POINTS[number % len(POINTS)])
+        trial.crash_at(*CRASH_POINTS[number % len(CRASH_POINTS)])
         if number % 20 == 19:
-            trial.settle()
+            trial.finish_and_check_jobs()
             print(f"{number + 1} deaths; the states of jobs at them: {dict(trial.states)}")
     assert set(trial.states) >= {
         "PENDING",

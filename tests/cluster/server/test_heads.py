@@ -22,29 +22,29 @@ import psutil
 import pytest
 
 from orchestrator.cluster.processes import cluster_record, embedded_cluster
-from tests.cluster.conftest import SCRIPTS, Job, Server, running, wait_for
+from tests.cluster.conftest import SCRIPTS, Job, Server, running_server, wait_for
 
 pytestmark = [pytest.mark.cluster, pytest.mark.exhaustive]
-MARK_S = 4.0  # from the loss to the mark in every answer
+UNREACHABLE_WITHIN_S = 4.0  # from the loss to the mark in every answer
 
 
-def alone(server: Server, **spec: Any) -> Job:
+def submit_duplicate_detector(server: Server, **spec: Any) -> Job:
     """A training that finds out whether it ever runs twice."""
     files = {"train.py": (SCRIPTS / "alone.py").read_text(), "trains.py": (SCRIPTS / "trains.py").read_text()}
     checkpoint = {"every_steps": 20, "snapshot_every_steps": 1}
     return server.submit(files, env={"OMP_NUM_THREADS": "1"}, checkpoint=checkpoint, **spec)
 
 
-class Watch:
+class JobPoller:
     """What the API says of a job all the while, in a thread of its own."""
 
     def __init__(self, job: Job) -> None:
         self.job, self.seen = job, list[tuple[float, dict[str, Any]]]()
         self._stopping = threading.Event()
-        self._thread = threading.Thread(target=self._look, daemon=True)
+        self._thread = threading.Thread(target=self._poll, daemon=True)
         self._thread.start()
 
-    def _look(self) -> None:
+    def _poll(self) -> None:
         while not self._stopping.wait(0.1):
             with contextlib.suppress(httpx.HTTPError):
                 asked_at = time.time()
@@ -56,12 +56,15 @@ class Watch:
         return self.seen
 
 
-def assert_truthful(seen: list[tuple[float, dict[str, Any]]], lost_at: float, attempt: int) -> None:
+def assert_marked_unreachable_in_time(seen: list[tuple[float, dict[str, Any]]], lost_at: float, attempt: int) -> None:
     """Check that the lost attempt shows as RUNNING without the unreachable mark only briefly."""
     wrong = [
         (round(at - lost_at, 1), answer["state"], answer["reason"])
         for at, answer in seen
-        if at > lost_at + MARK_S and answer["attempt"] == attempt and answer["state"] == "RUNNING" and not answer["unreachable_since"]
+        if at > lost_at + UNREACHABLE_WITHIN_S
+        and answer["attempt"] == attempt
+        and answer["state"] == "RUNNING"
+        and not answer["unreachable_since"]
     ]
     assert wrong == []
 
@@ -124,7 +127,7 @@ class ExistingRay:
 
 
 @pytest.fixture
-def existing() -> Iterator[ExistingRay]:
+def existing_ray() -> Iterator[ExistingRay]:
     ray = ExistingRay()
     try:
         ray.start()
@@ -134,23 +137,23 @@ def existing() -> Iterator[ExistingRay]:
 
 
 @pytest.fixture
-def joined(existing: ExistingRay, tmp_path: Path) -> Iterator[Server]:
-    with running(tmp_path / "state", KEEPSTEP_RAY_ADDRESS=existing.address) as server:
+def joined_server(existing_ray: ExistingRay, tmp_path: Path) -> Iterator[Server]:
+    with running_server(tmp_path / "state", KEEPSTEP_RAY_ADDRESS=existing_ray.address) as server:
         yield server
 
 
-def test_a_job_outlives_the_restart_of_an_existing_ray_and_never_runs_twice(existing: ExistingRay, joined: Server) -> None:
+def test_a_job_outlives_the_restart_of_an_existing_ray_and_never_runs_twice(existing_ray: ExistingRay, joined_server: Server) -> None:
     """The relaunch waits 75 s for ranks that may have outlived the old Ray."""
-    job = alone(joined, resources={"nodes": 1, "processes_per_node": 2})
+    job = submit_duplicate_detector(joined_server, resources={"nodes": 1, "processes_per_node": 2})
     wait_for("a checkpoint", lambda: job.items("checkpoints"))
-    ranks, watch = [job.pid(0), job.pid(1)], Watch(job)
-    lost_at = existing.kill("gcs_server")
-    wait_for("/readyz reports it", lambda: joined.http.get("/readyz").json()["cluster_problem"], 10)
-    assert {node["stale"] for node in joined.get("/nodes")["items"]} == {True}
-    existing.start()
-    wait_for("the server is connected again", lambda: joined.http.get("/readyz").json()["cluster_problem"] is None, 40)
+    ranks, watch = [job.pid(0), job.pid(1)], JobPoller(job)
+    lost_at = existing_ray.kill("gcs_server")
+    wait_for("/readyz reports it", lambda: joined_server.http.get("/readyz").json()["cluster_problem"], 10)
+    assert {node["stale"] for node in joined_server.get("/nodes")["items"]} == {True}
+    existing_ray.start()
+    wait_for("the server is connected again", lambda: joined_server.http.get("/readyz").json()["cluster_problem"] is None, 40)
 
-    other = joined.counting(resources={"nodes": 1, "processes_per_node": 1})
+    other = joined_server.submit_counter(resources={"nodes": 1, "processes_per_node": 1})
     other.wait_state("RUNNING")
     other.let_finish()
     assert other.wait()["state"] == "SUCCEEDED"
@@ -164,12 +167,14 @@ def test_a_job_outlives_the_restart_of_an_existing_ray_and_never_runs_twice(exis
     assert job.wait()["state"] == "SUCCEEDED"
     job.assert_nothing_left()
     assert not (job.home / "work" / "beside").exists(), "no second copy ran beside the first"
-    assert_truthful(watch.end(), lost_at, attempt=1)
-    assert json.loads((joined.state_dir / "server.json").read_text())["pid"] == joined.process.pid, "the same server all the time"
+    assert_marked_unreachable_in_time(watch.end(), lost_at, attempt=1)
+    assert json.loads((joined_server.state_dir / "server.json").read_text())["pid"] == joined_server.process.pid, (
+        "the same server all the time"
+    )
 
 
 def test_a_run_that_ended_unseen_before_the_head_was_lost_is_not_restarted(own_server: Server) -> None:
-    job = own_server.counting()
+    job = own_server.submit_counter()
     job.wait_state("RUNNING")
     own_server.kill()
     job.let_finish()

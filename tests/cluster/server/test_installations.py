@@ -54,13 +54,15 @@ def assert_undisturbed(job: Job, pid: int) -> None:
     assert (now["state"], now["attempt"], now["restarts"], job.pid(0)) == ("RUNNING", 1, 0, pid)
 
 
-def test_each_removes_only_its_own_unknown_or_ended_groups(
+def test_an_installation_removes_only_its_own_orphaned_groups(
     servers: list[Server], cluster: cluster_record.ClusterRecord, tmp_path: Path
 ) -> None:
     ours, theirs = servers
-    unknown, kept = ours.counting(resources=ONE_RANK), ours.counting(resources=ONE_RANK)
+    unknown, kept = ours.submit_counter(resources=ONE_RANK), ours.submit_counter(resources=ONE_RANK)
     pids = {job: job.pid(0) for job in (unknown, kept)}
-    other = theirs.counting(resources=ONE_RANK)  # not before Ray counts what the others hold, else both servers may choose the same cores
+    other = theirs.submit_counter(
+        resources=ONE_RANK
+    )  # not before Ray counts what the others hold, else both servers may choose the same cores
     pids[other] = other.pid(0)
     assert [job["id"] for job in theirs.get("/jobs")["items"]] == [other.id]
 

@@ -13,21 +13,21 @@ import psutil
 import pytest
 
 from orchestrator.cluster.processes import cluster_record, embedded_cluster
-from tests.cluster.conftest import Job, Server, kill, running, wait_for
+from tests.cluster.conftest import Job, Server, kill, running_server, wait_for
 from tests.machine_speed import stretch_by_load
 from tests.orchestrator.database.postgres import PostgresServer
 
 pytestmark = pytest.mark.cluster
-MARK_S = 12.0  # the longest that a look waits for an answer, and some
+UNREACHABLE_WITHIN_S = 12.0  # the longest that a look waits for an answer, and some
 
 
 @pytest.fixture(scope="module")
 def own_server(postgres: PostgresServer, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
-    with running(tmp_path_factory.mktemp("outages"), KEEPSTEP_DATABASE_URL=postgres.new_database()) as server:
+    with running_server(tmp_path_factory.mktemp("outages"), KEEPSTEP_DATABASE_URL=postgres.new_database()) as server:
         yield server
 
 
-def unix(at: str) -> float:
+def unix_seconds(at: str) -> float:
     return datetime.fromisoformat(at).timestamp()
 
 
@@ -48,58 +48,58 @@ def assert_unavailable(server: Server, job: Job) -> None:
 
 
 @pytest.mark.slow
-def test_jobs_outlive_their_database_and_the_record_is_whole(own_server: Server, postgres: PostgresServer) -> None:
-    trains = own_server.training(checkpoint={"every_steps": 20})
-    ends = own_server.counting()
-    trains.wait_step(10)
-    wait_for("both ranks count", lambda: ends.steps(0) and ends.steps(1))
-    victim, before = trains.pid(1), len(trains.noted(1))
+def test_jobs_survive_a_database_outage_and_their_history_is_complete(own_server: Server, postgres: PostgresServer) -> None:
+    training = own_server.submit_training(checkpoint={"every_steps": 20})
+    counter = own_server.submit_counter()
+    training.wait_step(10)
+    wait_for("both ranks count", lambda: counter.steps(0) and counter.steps(1))
+    victim, before = training.pid(1), len(training.recorded_steps(1))
 
     postgres.stop()
     stopped_at = time.time()
     try:
         killed_at = kill(victim)
-        (ends.home / "work" / "enough").touch()
-        assert_unavailable(own_server, trains)
-        wait_for("the killed rank trains again", lambda: len(trains.noted(1)) > before + 10, 20)
-        wait_for("the other job has ended", lambda: not ends.processes() or "finished" in ends.log(1), 20)
-        goes_on(trains, until=stopped_at + 8)
+        (counter.home / "work" / "enough").touch()
+        assert_unavailable(own_server, training)
+        wait_for("the killed rank trains again", lambda: len(training.recorded_steps(1)) > before + 10, 20)
+        wait_for("the other job has ended", lambda: not counter.processes() or "finished" in counter.log(1), 20)
+        assert_keeps_training(training, until=stopped_at + 8)
     finally:
         postgres.start()
     started_at = time.time()
 
-    wait_for("the loop goes on by itself", lambda: ready(own_server), 15)
-    incident = trains.recovered(1)
+    wait_for("the loop goes on by itself", lambda: is_ready(own_server), 15)
+    incident = training.wait_recovered(1)
     assert (incident["cause"], incident["signal"], incident["blamed_rank"]) == ("signal", 9, 1)
-    assert killed_at - 0.1 <= unix(incident["at"]) <= killed_at + stretch_by_load(2)
+    assert killed_at - 0.1 <= unix_seconds(incident["at"]) <= killed_at + stretch_by_load(2)
     assert incident["restored_from"] == "memory"
-    ended = ends.wait(20)
+    ended = counter.wait(20)
     assert (ended["state"], ended["attempt"], ended["restarts"]) == ("SUCCEEDED", 1, 0)
-    assert stopped_at - 0.5 <= unix(ended["ended_at"]) <= started_at
-    assert [(r["exit_code"], r["signal"]) for r in ends.items("ranks")] == [(0, None)] * 2
-    reasons = trains.reasons()
+    assert stopped_at - 0.5 <= unix_seconds(ended["ended_at"]) <= started_at
+    assert [(r["exit_code"], r["signal"]) for r in counter.items("ranks")] == [(0, None)] * 2
+    reasons = training.reasons()
     assert reasons.count("Failure") == reasons.count("Recovered") == 1
-    assert "Unreachable" not in reasons + ends.reasons()
+    assert "Unreachable" not in reasons + counter.reasons()
 
-    trains.let_finish()
-    final = trains.wait()
+    training.let_finish()
+    final = training.wait()
     assert (final["state"], final["attempt"], final["restarts"]) == ("SUCCEEDED", 1, 1)
-    assert final["step"] in {c["step"] for c in trains.items("checkpoints")}
-    assert set(trains.noted(0)) == set(range(1, final["step"] + 1))
-    for job in (trains, ends):
+    assert final["step"] in {c["step"] for c in training.items("checkpoints")}
+    assert set(training.recorded_steps(0)) == set(range(1, final["step"] + 1))
+    for job in (training, counter):
         job.assert_nothing_left()
 
 
-def goes_on(job: Job, until: float) -> None:
+def assert_keeps_training(job: Job, until: float) -> None:
     while time.time() < until:
-        made = len(job.noted(0))
-        wait_for("training goes on", lambda made=made: len(job.noted(0)) > made, 5)
+        made = len(job.recorded_steps(0))
+        wait_for("training goes on", lambda made=made: len(job.recorded_steps(0)) > made, 5)
 
 
 @pytest.mark.exhaustive
-def test_a_job_that_cannot_be_seen_is_marked_and_left_alone(own_server: Server) -> None:
+def test_a_job_is_marked_unreachable_and_left_alone_while_the_ray_driver_is_frozen(own_server: Server) -> None:
     """The process by which the server sees groups stands still; the groups do not need it."""
-    job = own_server.training(checkpoint={"every_steps": 20})
+    job = own_server.submit_training(checkpoint={"every_steps": 20})
     job.wait_step(10)
     assert own_server.process is not None
     below = psutil.Process(own_server.process.pid).children()
@@ -108,19 +108,19 @@ def test_a_job_that_cannot_be_seen_is_marked_and_left_alone(own_server: Server) 
     process.suspend()
     blind_at = time.time()
     try:
-        marked = wait_for("it is marked", lambda: (now := job.get())["unreachable_since"] and now, MARK_S)
+        marked = wait_for("it is marked", lambda: (now := job.get())["unreachable_since"] and now, UNREACHABLE_WITHIN_S)
         assert (marked["state"], marked["attempt"]) == ("RUNNING", 1)
         kill(victim)
-        before = len(job.noted(1))
-        wait_for("the killed rank trains again", lambda: len(job.noted(1)) > before + 10, 20)
+        before = len(job.recorded_steps(1))
+        wait_for("the killed rank trains again", lambda: len(job.recorded_steps(1)) > before + 10, 20)
         wait_for("the job reports it", lambda: job.get()["reason"] == "Unreachable", 25)
-        goes_on(job, blind_at + 12)
+        assert_keeps_training(job, blind_at + 12)
         assert job.get()["unreachable_since"] is not None
         assert process.is_running()
     finally:
         with suppress(psutil.NoSuchProcess):
             process.resume()
-    job.recovered(1)
+    job.wait_recovered(1)
     back = wait_for("it is seen again", lambda: (now := job.get())["unreachable_since"] is None and now, 20)
     assert (back["state"], back["attempt"], back["restarts"], first["restarts"]) == ("RUNNING", 1, 1, 0)
     job.let_finish()
@@ -130,7 +130,7 @@ def test_a_job_that_cannot_be_seen_is_marked_and_left_alone(own_server: Server) 
 
 @pytest.mark.exhaustive
 def test_a_job_trains_while_rays_control_service_stands_still_and_recovers_afterwards(own_server: Server) -> None:
-    job = own_server.training(checkpoint={"every_steps": 20})
+    job = own_server.submit_training(checkpoint={"every_steps": 20})
     job.wait_step(10)
     victim, cluster = job.pid(1), embedded_cluster.find_cluster(own_server.state_dir)
     assert cluster is not None
@@ -138,19 +138,19 @@ def test_a_job_trains_while_rays_control_service_stands_still_and_recovers_after
     service.suspend()
     still_since = time.time()
     try:
-        goes_on(job, still_since + 40)
+        assert_keeps_training(job, still_since + 40)
         now = job.get()
         kill(victim)
     finally:
         service.resume()
-    assert job.recovered(1)["restored_from"] == "memory"
+    assert job.wait_recovered(1)["restored_from"] == "memory"
     assert (now["state"], now["unreachable_since"], now["attempt"]) == ("RUNNING", None, 1)
     job.let_finish()
     assert job.wait()["state"] == "SUCCEEDED"
     job.assert_nothing_left()
 
 
-def ready(server: Server) -> bool:
+def is_ready(server: Server) -> bool:
     try:
         return server.http.get("/readyz").status_code == 200
     except httpx.HTTPError:

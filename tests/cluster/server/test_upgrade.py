@@ -10,7 +10,7 @@ import pytest
 from safetensors.numpy import load_file
 
 import keepstep
-from tests.cluster.conftest import Job, running
+from tests.cluster.conftest import Job, running_server
 from tests.releases.record import KEY, RELEASES
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
@@ -26,7 +26,7 @@ def test_a_suspended_job_of_the_last_release_ends_with_the_weights_of_its_twin(t
     state.mkdir(mode=0o700)
     shutil.copytree(RELEASES[-1] / "storage", state / "storage")
     shutil.copy(RELEASES[-1] / "backup.db", state / "keepstep.db")
-    with running(state, nodes=1, KEEPSTEP_SECRETS_KEY=KEY) as server:
+    with running_server(state, nodes=1, KEEPSTEP_SECRETS_KEY=KEY) as server:
         job, twin = (Job(server, server.get(f"/jobs/{name}")["id"]) for name in ("suspended", "finished"))
         (job.home / "work" / "hurry").touch()
         server.post(f"/jobs/{job.id}/resume").raise_for_status()
