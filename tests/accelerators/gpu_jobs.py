@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from keepstep.frameworks.gpu_presence import encode_gpu_assignment
-from tests.workers.local_agents import NO_SECRETS, led, led_spec
+from tests.workers.local_agents import NO_SECRETS, led, local_spec
 from workers.contract.messages import RankReport
 from workers.contract.secrets import Secrets
 
@@ -26,11 +26,11 @@ def ends_of(script: str, folder: Path, ranks: int, secrets: Secrets = NO_SECRETS
     """Run the ranks under a real agent until all have ended. They need not work together."""
 
     async def run() -> list[RankReport]:
-        async with led(led_spec(folder, processes_per_node=ranks, gpus_per_node=2, **changes), script, secrets) as job:
+        async with led(local_spec(folder, processes_per_node=ranks, gpus_per_node=2, **changes), script, secrets) as job:
             (agent,) = job.agents
-            await job.until(lambda: agent.parts.launcher.ready, within=120, look=False)
+            await job.until(lambda: agent.parts.launcher.ready, within=120, checkpointing=False)
             await job.launch()
-            await job.until(lambda: all(report.ended_at for report in agent.ranks.reports()), within=120, look=False)
+            await job.until(lambda: all(report.ended_at for report in agent.ranks.reports()), within=120, checkpointing=False)
             return list(agent.ranks.reports())
 
     return asyncio.run(run())

@@ -15,7 +15,7 @@ from keepstep.protocol.report import ErrorReport
 from keepstep.system.accelerators import error_texts as texts
 from keepstep.system.accelerators.error_texts import ErrorText, GpuFault
 from keepstep.system.accelerators.vendors import VENDORS
-from tests.workers.make import NOW, PEER_GONE, TRAINS, change_group, ended, error, look, rank, status
+from tests.workers.make import NOW, PEER_GONE, TRAINS, change_group, ended, error, observe, rank, status
 from workers.contract.health import NodeFault
 from workers.contract.messages import FollowUp, Outcome, RankReport
 from workers.logs.parsing import FatalLineBuffer
@@ -190,7 +190,7 @@ def fail_on_node_1(before: Group, faults: dict[int, NodeFault]) -> Group:
     """Let the next generation fail with an ECC error. ``faults``: what the monitors find then."""
     generation = before.generation.number + 1
     ranks = [rank(0, generation=generation), ended(1, 1, error=error("RuntimeError", ECC), generation=generation)]
-    seen = look(*(status(each.rank, each, generation=generation) for each in ranks), health=HealthReading(generation, faults))
+    seen = observe(*(status(each.rank, each, generation=generation) for each in ranks), health=HealthReading(generation, faults))
     return decide_group(change_group(before, state=Training(NOW - 10), generation=generation), seen, NOW + LATE_FAULT_S).group
 
 

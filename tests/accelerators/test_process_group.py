@@ -10,7 +10,7 @@ import pytest
 from tests.accelerators.devices import PROGRAMS, SIMULATED
 from tests.accelerators.hanging import prove_hang
 from tests.keepstep.warm import Warm
-from tests.workers.local_ranks import Ranked
+from tests.workers.local_ranks import LocalRanks
 from workers.system.processes import clean_up_group
 
 
@@ -28,7 +28,7 @@ def test_the_flight_recorder_proves_the_hang_of_a_script_without_keepstep(tmp_pa
 @pytest.mark.parametrize(("line", "interface"), [("NCCL_SOCKET_IFNAME=ib0", None), ("#NCCL_SOCKET_IFNAME=ib0", "=lo")])
 def test_an_interface_in_nccl_conf_is_not_overridden(tmp_path: Path, line: str, interface: str | None) -> None:
     async def variables() -> dict[str, str]:
-        one = Ranked(tmp_path, "", 1, env={"NCCL_CONF_FILE": "nccl.conf"})
+        one = LocalRanks(tmp_path, "", 1, env={"NCCL_CONF_FILE": "nccl.conf"})
         (one.work / "nccl.conf").write_text(f"NCCL_DEBUG=WARN\n{line}\n")
         try:
             one.launcher.start(one.launcher.runtime, one.work)

@@ -62,7 +62,7 @@ def test_status_pages(tmp_path: Path, count: int) -> None:
                 metrics = StatusPage.open(path).read().metrics
             except ValueError:
                 metrics = {}
-            seen = make.look(replace(make.status(0, rank.report), metrics=metrics), make.status(1, ranks[1]))
+            seen = make.observe(replace(make.status(0, rank.report), metrics=metrics), make.status(1, ranks[1]))
             coordinator = CoordinatorCore(group.spec, 1, make.NOW)
             coordinator.group, coordinator.term = group, 1
             coordinator.decide(seen, make.NOW)

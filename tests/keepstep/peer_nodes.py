@@ -18,7 +18,7 @@ from keepstep.protocol.rank_config import RankPosition
 from keepstep.snapshot.slots import OWN_ONLY, SectionKind, SlotHeader, copy_path, list_snapshots, read_header, slot_path
 from keepstep.snapshot.writing.writer import SnapshotWriter
 from tests.keepstep.restored import read_snapshot
-from tests.workers.make import NOW, group, look, spec, status
+from tests.workers.make import NOW, group, observe, spec, status
 from tests.workers.replication.ports import listening
 from workers.agent.state.state_fetch import StateFetch
 from workers.contract.agent_messages import AgentStatus, RestoreOrder
@@ -137,7 +137,7 @@ def send_own(nodes: Sequence[Node], step: int) -> None:
 
 def seen_in(nodes: Sequence[Node], state: Group) -> GroupObservation:
     agents = {node.index: AgentObservation(node.index, node.status()) for node in nodes}
-    return look(*map(agents.pop, state.spec.active_indexes), inactive_agents=tuple(agents.values()))
+    return observe(*map(agents.pop, state.spec.active_indexes), inactive_agents=tuple(agents.values()))
 
 
 async def fetch(nodes: Sequence[Node], state: Group) -> list[str]:

@@ -11,7 +11,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from tests.workers.make import NOTHING, change_group, spec
+from tests.workers.make import NO_RESTORE, change_group, spec
 from workers.agent.actor import Agent
 from workers.contract.agent_messages import LaunchOrder, RestoreOrder
 from workers.contract.group_spec import GroupSpec
@@ -45,7 +45,7 @@ while True:
 """
 
 
-def led_spec(storage: Path, nodes: int = 1, **changes: Any) -> GroupSpec:
+def local_spec(storage: Path, nodes: int = 1, **changes: Any) -> GroupSpec:
     """Return the spec of a job that runs train.py on this machine and takes a snapshot at every step."""
     fields: dict[str, Any] = {
         "job_id": f"job-test-{time.monotonic_ns()}",
@@ -58,7 +58,7 @@ def led_spec(storage: Path, nodes: int = 1, **changes: Any) -> GroupSpec:
     return spec(nodes=nodes, **fields | changes)
 
 
-class Led:
+class LocalAgents:
     """``call`` works like the coordinator's. ``orders`` lists the calls made."""
 
     def __init__(self, given: GroupSpec, secrets: Secrets) -> None:
@@ -69,7 +69,7 @@ class Led:
         )
         each = [partial(agent.apply, 1) for agent in self.agents]
         self.tasks = CheckpointTasks(
-            given, self.call, lambda: each, lambda: measure_idle_s(self.seen(), time.time()), time.time, lambda: None
+            given, self.call, lambda: each, lambda: measure_idle_s(self.observe(), time.time()), time.time, lambda: None
         )
         self.generation = -1
 
@@ -89,13 +89,13 @@ class Led:
                 agent.leader.accept(agent.leader.term)
             await asyncio.sleep(0.5)
 
-    def seen(self) -> GroupObservation:
+    def observe(self) -> GroupObservation:
         agents = tuple(AgentObservation(a.context.index, a.status()) for a in self.agents)
         return GroupObservation(agents, tasks=frozenset(self.tasks.running), storage_hangs=self.tasks.storage_hangs)
 
-    async def look(self) -> None:
+    async def run_checkpoint_rules(self) -> None:
         """One turn of the coordinator's loop, as far as checkpoints go."""
-        seen = replace(self.seen(), task_results=self.tasks.results())
+        seen = replace(self.observe(), task_results=self.tasks.results())
         group, found = apply_task_results(replace(self.group, ranks=list_rank_reports(self.group, seen)), seen, time.time())
         self.group, following = decide_checkpointing(group, seen, time.time())
         await self._act(*found, *following)
@@ -108,31 +108,31 @@ class Led:
             elif isinstance(action, CheckpointTask):
                 self.tasks.start(action)
 
-    async def save_last(self) -> str | None:
+    async def save_final_checkpoint(self) -> str | None:
         """Return why the newest state of the ended ranks is not in storage, or None if it is."""
         self.group = self.group.enter(Saving(time.time(), SUCCESS))
-        while isinstance(last := save_final_checkpoint(self.group, self.group.state, self.seen(), time.time()), SaveInProgress):
+        while isinstance(last := save_final_checkpoint(self.group, self.group.state, self.observe(), time.time()), SaveInProgress):
             await self._act(*last.actions)
             await asyncio.sleep(0.01)
-            await self.look()
+            await self.run_checkpoint_rules()
         return last.problem
 
-    async def until(self, holds: Callable[[], Any], within: float = 20.0, look: bool = True) -> None:
-        """``look``: checkpoints are made meanwhile, as while a group trains."""
+    async def until(self, holds: Callable[[], Any], within: float = 20.0, checkpointing: bool = True) -> None:
+        """``checkpointing``: checkpoints are made meanwhile, as while a group trains."""
         deadline = time.monotonic() + within
         while not holds():
             assert time.monotonic() < deadline, f"{self.events()} {[a.status() for a in self.agents]}"
-            if look:
-                await self.look()
+            if checkpointing:
+                await self.run_checkpoint_rules()
             await asyncio.sleep(0.01)
 
     def events(self) -> list[tuple[str, str]]:
         return [(e.reason, e.message) for e in self.group.event_log.events]
 
-    def heard(self, reason: str, part: str = "") -> list[str]:
+    def event_messages(self, reason: str, part: str = "") -> list[str]:
         return [message for found, message in self.events() if found == reason and part in message]
 
-    async def launch(self, restore: RestoreOrder = NOTHING) -> None:
+    async def launch(self, restore: RestoreOrder = NO_RESTORE) -> None:
         await self.until(lambda: all(a.parts.launcher.ready for a in self.agents))
         await self.stop()
         self.generation += 1
@@ -152,12 +152,12 @@ class Led:
 
 
 @contextlib.asynccontextmanager
-async def led(given: GroupSpec, script: str = SCRIPT, secrets: Secrets = NO_SECRETS) -> AsyncIterator[Led]:
+async def led(given: GroupSpec, script: str = SCRIPT, secrets: Secrets = NO_SECRETS) -> AsyncIterator[LocalAgents]:
     """Yield real agents that run ``script``, with this process as their coordinator. ``launch()`` starts the ranks."""
     work = Path(given.storage_url) / "work"
     work.mkdir(parents=True, exist_ok=True)
     (work / "train.py").write_text(script)
-    group = Led(given, secrets)
+    group = LocalAgents(given, secrets)
     contact = asyncio.create_task(group.stay_in_contact())
     try:
         yield group

@@ -33,8 +33,8 @@ class Actor:
 
     def __init__(self, agent: Agent) -> None:
         self.agent, self.died = agent, False
-        self.answers = asyncio.Event()
-        self.answers.set()
+        self.responsive = asyncio.Event()
+        self.responsive.set()
 
     def __getattr__(self, order: str) -> Any:
         return SimpleNamespace(remote=lambda *args: asyncio.ensure_future(self._answer(order, *pickle.loads(pickle.dumps(args)))))
@@ -43,7 +43,7 @@ class Actor:
         await self.agent.apply(self.agent.leader.term, CloseAgent())
 
     async def _answer(self, order: str, *args: Any) -> Any:
-        await self.answers.wait()
+        await self.responsive.wait()
         self.died = self.died or order == "leave"
         try:
             answer = None if self.died else await getattr(self.agent, order)(*args)
@@ -55,12 +55,12 @@ class Actor:
 
 
 class KeyValueStore:
-    """The calls of Ray's store that a coordinator makes. They wait until ``answers`` is set."""
+    """The calls of Ray's store that a coordinator makes. They wait until ``responsive`` is set."""
 
     def __init__(self) -> None:
         self._values: dict[bytes, bytes] = {}
-        self.answers = asyncio.Event()
-        self.answers.set()
+        self.responsive = asyncio.Event()
+        self.responsive.set()
 
     async def async_internal_kv_keys(self, prefix: bytes, namespace: bytes) -> list[bytes]:
         return [name for name in self._values if name.startswith(prefix)]
@@ -69,7 +69,7 @@ class KeyValueStore:
         return self._values[name]
 
     async def async_internal_kv_put(self, name: bytes, value: bytes, overwrite: bool, namespace: bytes) -> None:
-        await self.answers.wait()
+        await self.responsive.wait()
         self._values[name] = value
 
 
@@ -78,8 +78,8 @@ class Group:
 
     def __init__(self, spec: GroupSpec, patch: pytest.MonkeyPatch) -> None:
         self.spec, self.actors, self.exits = spec, dict[int, Actor](), list[int]()
-        self.placed = asyncio.Event()  # until then no agent can be made
-        self.placed.set()
+        self.can_create_agents = asyncio.Event()  # until then no agent can be made
+        self.can_create_agents.set()
         self._loop = asyncio.get_running_loop()
         patch.setattr(agents, "make_agent", self._make_agent)
         self._lost: set[str] = set()
@@ -90,9 +90,9 @@ class Group:
         self.store = KeyValueStore()
         patch.setattr(state_store, "internal_kv_get_gcs_client", lambda: self.store)
         patch.setattr(os, "_exit", self._exit)
-        self.lead()
+        self.start_coordinator()
 
-    def lead(self, fence: int = 1) -> None:
+    def start_coordinator(self, fence: int = 1) -> None:
         self.coordinator = Coordinator(*split_arguments(self.spec, NO_SECRETS, fence))
 
     async def saved_state(self) -> SavedGroup:
@@ -111,17 +111,17 @@ class Group:
         return "127.0.0.1"
 
     async def _agent(self, spec: GroupSpec, place: NodePlace, secrets: Secrets) -> Actor:
-        await self.placed.wait()
+        await self.can_create_agents.wait()
         if (index := place.index) not in self.actors or self.actors[index].died:
             self.actors[index] = Actor(Agent(spec, place, "127.0.0.1", adopts=False, secrets=secrets, owner="tests"))
         return self.actors[index]
 
     def _exit(self, code: int) -> None:
         self.exits.append(code)
-        self.kill()
+        self.kill_coordinator()
         raise asyncio.CancelledError
 
-    def kill(self) -> None:
+    def kill_coordinator(self) -> None:
         """Kill the coordinator. Its agents stay alive."""
         for task in (*self.coordinator._tasks, *self.coordinator._running.values(), *self.coordinator.agents._watchers.values()):
             task.cancel()
@@ -144,14 +144,14 @@ class Group:
     async def kill_agent(self, index: int) -> None:
         """Its files in shared memory stay."""
         agent = self.actors[index].agent
-        self.placed.clear()
+        self.can_create_agents.clear()
         self.actors[index].died = True
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr("workers.agent.parts.remove_folders", lambda key: None)
             await self.actors[index].close_agent()
         for task in agent._tasks:
             task.cancel()
-        self.placed.set()
+        self.can_create_agents.set()
 
     async def until(self, holds: Callable[[], Any], within: float = 30.0) -> Any:
         deadline = time.monotonic() + within
@@ -171,6 +171,6 @@ async def coordinated(spec: GroupSpec, patch: pytest.MonkeyPatch, script: str = 
     try:
         yield group
     finally:
-        group.kill()
+        group.kill_coordinator()
         group.coordinator.agents.closed = True  # ``wait_for`` may swallow a cancel. That watcher would find the next group's agents
         await group.lose_agents()

@@ -26,7 +26,7 @@ NO_SECRETS = Secrets()
 Seen = TypeVar("Seen")
 
 
-class Ranked:
+class LocalRanks:
     """``work`` is the ranks' working directory."""
 
     def __init__(self, home: Path, script: str, ranks: int, secrets: Secrets = NO_SECRETS, **changes: Any) -> None:
@@ -77,9 +77,11 @@ class Ranked:
 
 
 @contextlib.asynccontextmanager
-async def ranked(home: Path, script: str, ranks: int = 1, runtime: PreparedRuntime = NODE_RUNTIME, **changes: Any) -> AsyncIterator[Ranked]:
+async def ranked(
+    home: Path, script: str, ranks: int = 1, runtime: PreparedRuntime = NODE_RUNTIME, **changes: Any
+) -> AsyncIterator[LocalRanks]:
     """Launch ``script`` as real ranks of one node, and yield that node. Clean up all its processes at the end."""
-    one = Ranked(home, script, ranks, **changes)
+    one = LocalRanks(home, script, ranks, **changes)
     try:
         one.launcher.start(runtime, one.work)
         await one.until(lambda: one.launcher.ready)

@@ -32,8 +32,8 @@ from workers.policy.model.states import Restoring, State, Stopping, Training
 
 NOW = 1_800_000_000.0
 GENERATION = 3
-END = EndRequest(NOW - 1, 30.0)
-NOTHING = RestoreOrder(Source.NONE, 0)
+END_REQUEST = EndRequest(NOW - 1, 30.0)
+NO_RESTORE = RestoreOrder(Source.NONE, 0)
 PEER_GONE = "RuntimeError: [gloo] Connection closed by peer [127.0.0.1]:4711"
 
 
@@ -124,7 +124,7 @@ def error(type: str, message: str = "", place: str = "train.py:9 in step") -> Er
     return ErrorReport(type, message, f"Traceback\n{type}: {message}", place)
 
 
-def held(number: int, step: int, valid: bool = True, *, shared: bool = True, own: bool = True) -> StoredSnapshot:
+def stored_snapshot(number: int, step: int, valid: bool = True, *, shared: bool = True, own: bool = True) -> StoredSnapshot:
     return StoredSnapshot(number, step, GENERATION, 0, False, valid and shared, valid and own)
 
 
@@ -150,32 +150,34 @@ def status(index: int, *ranks: RankReport, **changes: Any) -> AgentStatus:
     return AgentStatus(index=index, ranks=ranks, **fields | changes)
 
 
-def look(*agents: AgentStatus | AgentObservation, **changes: Any) -> GroupObservation:
+def observe(*agents: AgentStatus | AgentObservation, **changes: Any) -> GroupObservation:
     return GroupObservation(tuple(a if isinstance(a, AgentObservation) else AgentObservation(a.index, a) for a in agents), **changes)
 
 
-def ranks_seen(*ranks: RankReport, **changes: Any) -> GroupObservation:
+def observe_ranks(*ranks: RankReport, **changes: Any) -> GroupObservation:
     """One rank per node."""
-    return look(*(status(r.node_index, r) for r in ranks), **changes)
+    return observe(*(status(r.node_index, r) for r in ranks), **changes)
 
 
 def idle(**changes: Any) -> GroupObservation:
     """Both nodes answer and run nothing."""
     each = {name: changes.pop(name) for name in ("ready", "stopped", "staged", "stuck_pids", "fenced_generation") if name in changes}
-    return look(status(0, **each), status(1, **each), **changes)
+    return observe(status(0, **each), status(1, **each), **changes)
 
 
-def with_memory(*steps_of_each: tuple[int, ...], **changes: Any) -> GroupObservation:
+def observe_snapshots(*steps_of_each: tuple[int, ...], **changes: Any) -> GroupObservation:
     """One tuple of snapshot steps per rank."""
-    return look(*(status(i, own_snapshots=tuple(held(i, s) for s in steps)) for i, steps in enumerate(steps_of_each)), **changes)
+    return observe(
+        *(status(i, own_snapshots=tuple(stored_snapshot(i, s) for s in steps)) for i, steps in enumerate(steps_of_each)), **changes
+    )
 
 
-def unfit(text: str, why: RestoreRejection = RestoreRejection.DAMAGED) -> CheckpointProblem:
+def checkpoint_problem(text: str, why: RestoreRejection = RestoreRejection.DAMAGED) -> CheckpointProblem:
     return CheckpointProblem(why, text)
 
 
-def found(step: int, damage: str | None = None, why: RestoreRejection = RestoreRejection.DAMAGED) -> CatalogEntry:
-    return CatalogEntry(f"/storage/job-x/checkpoints/{step}", step, unfit(damage, why) if damage else None)
+def catalog_entry(step: int, damage: str | None = None, why: RestoreRejection = RestoreRejection.DAMAGED) -> CatalogEntry:
+    return CatalogEntry(f"/storage/job-x/checkpoints/{step}", step, checkpoint_problem(damage, why) if damage else None)
 
 
 def committed(step: int) -> CheckpointRecord:
@@ -188,7 +190,7 @@ def recovery(at: float = NOW - 1, decided_at: float = NOW - 0.9, stopped_at: flo
     return RecoveryProgress(incident, decided_at, stopped_at)
 
 
-def order(restore: RestoreOrder = NOTHING, **changes: Any) -> LaunchOrder:
+def order(restore: RestoreOrder = NO_RESTORE, **changes: Any) -> LaunchOrder:
     at: dict[str, Any] = {"master_address": "10.0.0.1", "master_port": 4000, "agent_store": True, "store_secret": "of 3"}
     fields = {"await_step": 1} | at | changes
     return LaunchOrder(GENERATION, restore, **fields)
@@ -200,7 +202,7 @@ def stacks(number: int, *frames: str, place: str | None = None, children: tuple[
     return RankStacks(number, own, children, "\n".join(frames))
 
 
-def short(decision: GroupDecision) -> tuple[Any, ...]:
+def state_actions_reason(decision: GroupDecision) -> tuple[Any, ...]:
     """(class of the state, actions, reason)"""
     return type(decision.group.state), decision.actions, decision.reason
 
@@ -214,7 +216,7 @@ def reason_of(decision: GroupDecision) -> str:
 
 
 def summarize(decision: GroupDecision) -> tuple[Any, ...]:
-    """Like ``short``, but with ``reason_of``."""
+    """Like ``state_actions_reason``, but with ``reason_of``."""
     return type(decision.group.state), decision.actions, reason_of(decision)
 
 
@@ -238,13 +240,16 @@ STARTS = group(Training(NOW - 10))
 VICTIM = ended(0, 1, NOW - 0.1, error=error("RuntimeError", PEER_GONE))
 RAISED = ended(1, 1, error=error("ValueError", "bad sample"))
 KILLED = ended(1, -9)
-DIED = AgentObservation(1, status(1, rank(1)), NOW - 0.05, died=True)
-LEFT = replace(DIED, node_lost=True)
+DEAD_AGENT = AgentObservation(1, status(1, rank(1)), NOW - 0.05, died=True)
+LOST_AGENT = replace(DEAD_AGENT, node_lost=True)
 STUCK = status(1, rank(1, signaled_by_us=True), stuck_pids=(101,))
-LATE = NOW - AGENT_RETURN_S - 1
-LEFT_40 = (status(0, own_snapshots=(held(0, 40),)), status(1, own_snapshots=(held(1, 40),)))  # ranks that were ended
+OVERDUE_SINCE = NOW - AGENT_RETURN_S - 1
+BOTH_STOPPED_AT_40 = (
+    status(0, own_snapshots=(stored_snapshot(0, 40),)),
+    status(1, own_snapshots=(stored_snapshot(1, 40),)),
+)  # ranks that were ended
 MEMORY_40 = RestoreOrder(Source.MEMORY, 40)
-STORAGE_30 = RestoreOrder(Source.STORAGE, 30, found(30).url)
+STORAGE_30 = RestoreOrder(Source.STORAGE, 30, catalog_entry(30).url)
 NEXT = GENERATION + 1
 
 

@@ -10,7 +10,7 @@ import pytest
 from tests.accelerators.devices import PROGRAMS
 from tests.accelerators.hanging import prove_hang
 from tests.keepstep.warm import Warm
-from tests.workers.local_agents import led_spec
+from tests.workers.local_agents import local_spec
 from tests.workers.local_group import coordinated
 
 WEEK_TIMEOUT = "7 days, 0:00:00"
@@ -46,7 +46,7 @@ def test_the_coordinator_ends_a_collective_that_never_finishes(
 ) -> None:
     monkeypatch.setattr("workers.policy.diagnosis.hang_proof.OVERDUE_S", 1.0)
     job = {"framework": "pytorch", "strategy": "ddp", "command": ("python", "train.py", trainer), "gpus_per_node": 1}
-    spec = led_spec(tmp_path, env=stand_in | {"CUDA_VISIBLE_DEVICES": "0"}, deadlock_s=1.0, **job)
+    spec = local_spec(tmp_path, env=stand_in | {"CUDA_VISIBLE_DEVICES": "0"}, deadlock_s=1.0, **job)
 
     async def first_incident() -> str:
         async with coordinated(spec, monkeypatch, (PROGRAMS / "hang_in_training.py").read_text()) as group:

@@ -16,7 +16,7 @@ from keepstep.protocol.messages import MESSAGE_BYTES, LauncherOrder, Ready, Star
 from keepstep.protocol.notes import leave_note, read_notes
 from keepstep.protocol.rank_config import BadEnvironment, RankConfig, RankPosition, RestoreConfig, TrialConfig, read_environment
 from keepstep.protocol.reasons import EventReason
-from tests.workers.local_ranks import Ranked
+from tests.workers.local_ranks import LocalRanks
 from workers.preparation.runtime import NODE_RUNTIME
 from workers.system.processes import clean_up_group
 
@@ -52,7 +52,7 @@ def test_a_launcher_of_another_version_fails_the_start(tmp_path: Path) -> None:
     (tmp_path / "sitecustomize.py").write_text("import keepstep.protocol\nkeepstep.protocol.VERSION = 999")
 
     async def start() -> str | None:
-        node = Ranked(tmp_path, "", 1, env={"PYTHONPATH": str(tmp_path)})
+        node = LocalRanks(tmp_path, "", 1, env={"PYTHONPATH": str(tmp_path)})
         try:
             node.launcher.start(NODE_RUNTIME, node.work)
             await node.until(lambda: node.launcher.problem or node.launcher.ready)

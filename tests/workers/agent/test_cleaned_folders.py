@@ -20,7 +20,7 @@ from keepstep.protocol.reasons import EventReason
 from keepstep.protocol.report import Source
 from keepstep.run.metric_buffer import GROWTH, MetricBuffer
 from keepstep.snapshot.writing import slot_file
-from tests.workers.local_agents import led_spec
+from tests.workers.local_agents import local_spec
 from workers.agent.actor import Agent
 from workers.system.descriptors import closing_fd
 
@@ -71,7 +71,7 @@ def run_after_three_steps(folder: Path, patch: pytest.MonkeyPatch, scenario: Cal
     from tests.workers.local_group import coordinated
 
     async def main() -> None:
-        async with coordinated(led_spec(folder, 2, every_steps=5, verification="skip"), patch, SCRIPT) as group:
+        async with coordinated(local_spec(folder, 2, every_steps=5, verification="skip"), patch, SCRIPT) as group:
             await train(group, 1, 2, 3)
             await group.until(lambda: all(agent.ranks.finished_step() == 3 for agent in agents_of(group)), WAIT_S)
             await scenario(group)
@@ -107,12 +107,12 @@ def test_a_job_restarts_after_a_cleaning(
         monkeypatch.setattr(os, "_exit", exits.append)  # the agents share this process
         for index in nodes:
             clean(group.actors[index].agent)
-            group.actors[index].answers.clear()
+            group.actors[index].responsive.clear()
         await group.until(lambda: exits, WAIT_S)
         for index in nodes:
             actor = group.actors[index]
             await group.kill_agent(index)
-            actor.answers.set()
+            actor.responsive.set()
         await group.until(lambda: group.coordinator.group.generation.number, WAIT_S)
         await train(group, step + 1)
         restore = group.coordinator.group.restore

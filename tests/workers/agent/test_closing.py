@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.workers.local_agents import NO_SECRETS, Led, led_spec
+from tests.workers.local_agents import NO_SECRETS, LocalAgents, local_spec
 from workers.agent import leader
 from workers.contract.agent_messages import FetchPlan
 from workers.contract.orders import CloseAgent, FetchParts
@@ -15,7 +15,7 @@ from workers.policy.model.actions import StageCheckpoint
 
 
 async def test_a_late_order_recreates_nothing(tmp_path: Path) -> None:
-    led = Led(led_spec(tmp_path), NO_SECRETS)
+    led = LocalAgents(local_spec(tmp_path), NO_SECRETS)
     (agent,) = led.agents
     await agent.apply(1, CloseAgent())
     with pytest.raises(RuntimeError, match="starts nothing any more"):
@@ -29,7 +29,7 @@ async def test_an_agent_without_a_leader_cleans_up_and_exits(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, early_exits: list[str]
 ) -> None:
     monkeypatch.setattr(leader, "LEADERLESS_S", 0.0)
-    (agent,) = Led(led_spec(tmp_path), NO_SECRETS).agents
+    (agent,) = LocalAgents(local_spec(tmp_path), NO_SECRETS).agents
     with pytest.raises(RuntimeError, match="would end pytest"):
         await asyncio.gather(*agent._tasks)
     assert not agent.context.shm.exists()

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.keepstep.snapshot.object_store import s3_url  # noqa: F401
-from tests.workers.local_agents import led, led_spec
+from tests.workers.local_agents import led, local_spec
 from workers.agent import compiled_kernels
 
 CACHE_FOLDER = "torchinductor_x"
@@ -46,13 +46,13 @@ def _scan_often(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.slow
 async def test_complete_cache_files_reach_a_new_node_and_half_written_ones_are_removed(tmp_path: Path) -> None:
-    first = led_spec(tmp_path)
+    first = local_spec(tmp_path)
     async with led(first, WRITES_CACHE_FILES) as group:
         cache = group.agents[0].context.tmp / CACHE_FOLDER
         await group.launch()
-        await group.until((tmp_path / "kernels/0.zip").exists, look=False)
+        await group.until((tmp_path / "kernels/0.zip").exists, checkpointing=False)
         (tmp_path / "work/go").touch()
-        await group.until((cache / "torn.so").exists, look=False)
+        await group.until((cache / "torn.so").exists, checkpointing=False)
         await asyncio.sleep(0.5)  # several scans
         await group.launch()
         assert [file.name for file in cache.iterdir()] == ["whole.so"]
@@ -67,7 +67,7 @@ async def test_a_damaged_archive_is_reported_and_not_used(tmp_path: Path) -> Non
     with zipfile.ZipFile(archive) as opened:
         checksum = opened.infolist()[-1].CRC.to_bytes(4, "little")
     archive.write_bytes(archive.read_bytes().replace(checksum, bytes(4)))
-    async with led(led_spec(tmp_path, attempt=2), WRITES_CACHE_FILES) as group:
+    async with led(local_spec(tmp_path, attempt=2), WRITES_CACHE_FILES) as group:
         (agent,) = group.agents
         await group.launch()
         assert (agent.status().generation, compiled_kernels.scan_kernel_cache(agent.context.tmp)) == (0, {})
@@ -117,15 +117,15 @@ def test_a_node_that_never_compiled_hits_the_cache(tmp_path: Path) -> None:
         log = tmp_path / f"logs/a{number}/g0/rank-0.log"
         async with led(replace(first, attempt=number), COMPILES) as group:
             (agent,) = group.agents
-            await group.until(lambda: agent.parts.launcher.ready, within=400, look=False)
+            await group.until(lambda: agent.parts.launcher.ready, within=400, checkpointing=False)
             await group.launch()
-            await group.until(lambda: log.exists() and log.read_text().endswith("]\n"), within=400, look=False)
+            await group.until(lambda: log.exists() and log.read_text().endswith("]\n"), within=400, checkpointing=False)
             await group.until(
                 lambda: set(filter(compiled_kernels.is_portable, compiled_kernels.scan_kernel_cache(agent.context.tmp))) <= set(stored()),
-                look=False,
+                checkpointing=False,
             )
             return json.loads(log.read_text().splitlines()[-1])
 
-    first = led_spec(tmp_path, framework="pytorch", strategy="ddp")
+    first = local_spec(tmp_path, framework="pytorch", strategy="ddp")
     assert asyncio.run(attempt(1)) == [24, 0, 1]
     assert asyncio.run(attempt(2)) == [24, 1, 0]

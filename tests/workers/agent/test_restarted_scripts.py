@@ -14,7 +14,7 @@ import pytest
 from keepstep.launcher.command.command_line import split_command
 from orchestrator.storage.files import JobFileReader
 from tests.keepstep.snapshot.object_store import s3_url as s3_url  # a fixture
-from tests.workers.local_agents import led_spec
+from tests.workers.local_agents import local_spec
 from tests.workers.local_group import Group
 from workers.contract.group_spec import ResumePolicy
 from workers.contract.messages import Outcome
@@ -59,7 +59,7 @@ class Jobs:
     def run(self, script: str, resume: ResumePolicy | None, **changes: Any) -> Outcome | None:
         with zipfile.ZipFile(bundle := self.folder / "code.zip", "w") as packed:
             packed.writestr("train.py", PRELUDE + script)
-        spec = led_spec(self.folder / "job", bundle_url=str(bundle), **changes)
+        spec = local_spec(self.folder / "job", bundle_url=str(bundle), **changes)
         self.spec = replace(spec, restart=replace(spec.restart, resume=resume))
         asyncio.run(self._run())
         if spec.storage_url.startswith("s3:"):
@@ -75,7 +75,7 @@ class Jobs:
                 await running.until(lambda: open_folder(self.spec.storage_url).size("outcome.json"))
             self.group = running.coordinator.group
         finally:
-            running.kill()
+            running.kill_coordinator()
             await running.lose_agents()
 
     def download(self, path: str) -> bytes:

@@ -10,7 +10,7 @@ import pytest
 from keepstep.protocol.report import Source
 from keepstep.system.process_tree import list_descendants
 from tests.freezer import Freezer
-from tests.workers.local_agents import led, led_spec
+from tests.workers.local_agents import led, local_spec
 from workers.contract.agent_messages import LaunchOrder, RestoreOrder
 from workers.contract.orders import LaunchRanks
 from workers.policy.model.actions import TerminateRanks
@@ -18,10 +18,10 @@ from workers.policy.model.actions import TerminateRanks
 
 @pytest.mark.slow
 async def test_a_node_with_a_stuck_rank_offers_its_snapshots_and_launches_only_once_it_has_ended(tmp_path: Path, freezer: Freezer) -> None:
-    async with led(led_spec(tmp_path)) as group:
+    async with led(local_spec(tmp_path)) as group:
         (agent,) = group.agents
         await group.launch()
-        await group.until(lambda: group.steps() >= 5, look=False)
+        await group.until(lambda: group.steps() >= 5, checkpointing=False)
         pid = agent.ranks.pids()[0]
         freezer.freeze(pid)
 
@@ -45,7 +45,7 @@ async def test_a_node_with_a_stuck_rank_offers_its_snapshots_and_launches_only_o
         await group.stop()
         assert (agent.status().stuck_pids, agent.status().stuck_s) == ((), 0.0)
         await group.launch(restore)
-        await group.until(lambda: group.steps() > step, look=False)
+        await group.until(lambda: group.steps() > step, checkpointing=False)
         (report,) = agent.ranks.reports()
         assert (report.generation, report.restored) == (1, step)
 
@@ -59,27 +59,27 @@ time.sleep(600)
 
 @pytest.mark.slow
 async def test_the_child_of_a_stuck_rank_ends_before_its_node_counts_as_stopped(tmp_path: Path, freezer: Freezer) -> None:
-    async with led(led_spec(tmp_path), IN_OWN_SESSION) as group:
+    async with led(local_spec(tmp_path), IN_OWN_SESSION) as group:
         (agent,) = group.agents
         await group.launch()
-        await group.until(lambda: agent.ranks.pids() and list_descendants(agent.ranks.pids()[0]), look=False)
+        await group.until(lambda: agent.ranks.pids() and list_descendants(agent.ranks.pids()[0]), checkpointing=False)
         rank = psutil.Process(agent.ranks.pids()[0])
         (child,) = rank.children()
-        await group.until(lambda: child.name() == "sleep", look=False)
+        await group.until(lambda: child.name() == "sleep", checkpointing=False)
         freezer.freeze(rank.pid)
         await group.stop()
         try:
-            await group.until(lambda: child.status() == psutil.STATUS_ZOMBIE, within=5, look=False)
+            await group.until(lambda: child.status() == psutil.STATUS_ZOMBIE, within=5, checkpointing=False)
         finally:
             freezer.thaw()
 
 
 @pytest.mark.slow
 async def test_a_late_order_to_terminate_spares_the_next_generation(tmp_path: Path) -> None:
-    async with led(led_spec(tmp_path)) as group:
+    async with led(local_spec(tmp_path)) as group:
         await group.launch()
         await group.launch()
-        await group.until(lambda: group.steps() >= 1, look=False)
+        await group.until(lambda: group.steps() >= 1, checkpointing=False)
         await group.call(TerminateRanks(0))
         step = group.steps()
-        await group.until(lambda: group.steps() > step + 20, look=False)
+        await group.until(lambda: group.steps() > step + 20, checkpointing=False)

@@ -19,7 +19,7 @@ from keepstep.snapshot.checkpoint_format import FOLDER, folder_name
 from keepstep.snapshot.slots import SectionKind
 from keepstep.state.tree import StateError
 from tests.keepstep.local_runs import flip_in_slot
-from tests.workers.local_agents import SCRIPT, Led, led, led_spec
+from tests.workers.local_agents import SCRIPT, LocalAgents, led, local_spec
 from tests.workers.make import change_group
 from workers.checkpoint.catalog import list_checkpoints, pin_checkpoint, verify_checkpoint
 from workers.contract.agent_messages import RestoreOrder
@@ -39,7 +39,7 @@ def list_partial_files(storage: Path) -> list[str]:
 
 
 async def test_a_pinned_checkpoint_outlives_retention(tmp_path: Path) -> None:
-    async with led(led_spec(tmp_path, every_steps=10, keep_last=2)) as group:
+    async with led(local_spec(tmp_path, every_steps=10, keep_last=2)) as group:
         await group.launch()
         await group.until(lambda: group.group.inventory.checkpoints)
         first = group.group.inventory.checkpoints[0]
@@ -59,10 +59,10 @@ async def test_retention_skips_a_checkpoint_that_it_cannot_remove_and_tries_agai
             remove(path, *rest, **options)  # type: ignore[arg-type]
 
     monkeypatch.setattr(os, "rmdir", rmdir_unless_busy)
-    async with led(led_spec(tmp_path, every_steps=10, keep_last=2)) as group:
+    async with led(local_spec(tmp_path, every_steps=10, keep_last=2)) as group:
         await group.launch()
         await group.until(lambda: len(group.group.inventory.pruned) >= 2)
-        (message,) = group.heard("CheckpointFailed")
+        (message,) = group.event_messages("CheckpointFailed")
         assert folder_name(10, 1, 0) in message
         first = tmp_path / FOLDER / folder_name(10, 1, 0)
         assert first.exists()
@@ -72,7 +72,7 @@ async def test_retention_skips_a_checkpoint_that_it_cannot_remove_and_tries_agai
 
 async def test_a_checkpoint_that_is_being_restored_outlives_retention(tmp_path: Path) -> None:
     """A write that was begun before a failure may end while ranks restore."""
-    async with led(led_spec(tmp_path, every_steps=10, keep_last=2)) as group:
+    async with led(local_spec(tmp_path, every_steps=10, keep_last=2)) as group:
         await group.launch()
         await group.until(lambda: group.group.inventory.checkpoints)
         first = group.group.inventory.checkpoints[0]
@@ -109,7 +109,7 @@ def make_write_hang(storage: Path, step: int) -> int:
     return os.open(pipe, os.O_RDONLY | os.O_NONBLOCK)
 
 
-async def release_hanging_writes(group: Led, *pipes: int) -> None:
+async def release_hanging_writes(group: LocalAgents, *pipes: int) -> None:
     def read() -> bool:
         for pipe in pipes:
             with contextlib.suppress(BlockingIOError):
@@ -124,10 +124,10 @@ async def release_hanging_writes(group: Led, *pipes: int) -> None:
 @pytest.mark.usefixtures("short_storage_timeouts")
 async def test_a_write_that_hangs_does_not_hold_up_the_next_checkpoint(tmp_path: Path) -> None:
     pipe = make_write_hang(tmp_path, 20)
-    async with led(led_spec(tmp_path, every_steps=20)) as group:
+    async with led(local_spec(tmp_path, every_steps=20)) as group:
         await group.launch()
-        await group.until(lambda: group.heard("CheckpointFailed", "accepted no data"))
-        (message,) = group.heard("CheckpointFailed", "accepted no data")
+        await group.until(lambda: group.event_messages("CheckpointFailed", "accepted no data"))
+        (message,) = group.event_messages("CheckpointFailed", "accepted no data")
         assert message.startswith(f"step 20: {tmp_path} accepted no data for ")
         assert len(group.agents[0].snapshots.shares.hanging_writes) == 1
         await group.until(lambda: len(group.group.inventory.checkpoints) >= 2)
@@ -139,11 +139,11 @@ async def test_a_write_that_hangs_does_not_hold_up_the_next_checkpoint(tmp_path:
 @pytest.mark.usefixtures("short_storage_timeouts")
 async def test_no_more_than_two_writes_are_left_hanging(tmp_path: Path) -> None:
     pipes = [make_write_hang(tmp_path, step) for step in range(200, 5000, 200)]  # a step is left out if the write before it still runs
-    async with led(led_spec(tmp_path, every_steps=200)) as group:
+    async with led(local_spec(tmp_path, every_steps=200)) as group:
         await group.launch()
-        await group.until(lambda: group.heard("CheckpointFailed", "earlier writes"))
-        assert len(group.heard("CheckpointFailed", "accepted no data")) == 2
-        assert group.heard("CheckpointFailed", "earlier writes")[0].endswith(
+        await group.until(lambda: group.event_messages("CheckpointFailed", "earlier writes"))
+        assert len(group.event_messages("CheckpointFailed", "accepted no data")) == 2
+        assert group.event_messages("CheckpointFailed", "earlier writes")[0].endswith(
             f"0: 2 earlier writes still wait for {tmp_path}; KeepStep retries when it responds"
         )
         await release_hanging_writes(group, *pipes)
@@ -153,55 +153,55 @@ def script_ending_at(step: int) -> str:
     return SCRIPT.replace("while True:", f"for _ in range({step}):")
 
 
-async def wait_until_ranks_end(group: Led) -> None:
+async def wait_until_ranks_end(group: LocalAgents) -> None:
     """Its ranks have ended by themselves, and nothing was saved yet."""
-    await group.until(lambda: group.steps() and not group.agents[0].ranks.living, look=False)
+    await group.until(lambda: group.steps() and not group.agents[0].ranks.living, checkpointing=False)
     await group.stop()
 
 
 @pytest.mark.usefixtures("short_storage_timeouts")
 async def test_the_final_save_of_a_cancelled_job_times_out_with_a_reason(tmp_path: Path) -> None:
-    async with led(led_spec(tmp_path), script_ending_at(30)) as group:
+    async with led(local_spec(tmp_path), script_ending_at(30)) as group:
         await group.launch()
         await wait_until_ranks_end(group)
         pipe = make_write_hang(tmp_path, 30)
         group.group = replace(group.group, end_request=EndRequest(time.time(), 0.0, save=True))
-        problem = await group.save_last()
+        problem = await group.save_final_checkpoint()
         assert problem is not None
         assert "accepted no data" in problem
         await release_hanging_writes(group, pipe)
 
 
 async def test_a_bit_that_flips_in_the_last_snapshot_costs_one_step(tmp_path: Path) -> None:
-    async with led(led_spec(tmp_path), script_ending_at(30)) as group:
+    async with led(local_spec(tmp_path), script_ending_at(30)) as group:
         await group.launch()
         await wait_until_ranks_end(group)
         flip_in_slot(group.agents[0].context.shm, 0, 30, SectionKind.OWN, 200_000)
-        assert await group.save_last() == "a snapshot of step 30 was damaged, so the newest checkpoint has step 29"
-        assert group.heard("CheckpointFailed", "the snapshot of rank 0 at step 30 does not match its checksum")
+        assert await group.save_final_checkpoint() == "a snapshot of step 30 was damaged, so the newest checkpoint has step 29"
+        assert group.event_messages("CheckpointFailed", "the snapshot of rank 0 at step 30 does not match its checksum")
         assert [(ref.step, verify_checkpoint(ref.url)) for ref in list_checkpoints(str(tmp_path))] == [(29, None)]
 
 
 async def test_a_replaced_attempt_commits_nothing(tmp_path: Path) -> None:
-    async with led(led_spec(tmp_path, every_steps=20)) as group:
+    async with led(local_spec(tmp_path, every_steps=20)) as group:
         await group.launch()
         await group.until(lambda: group.group.inventory.checkpoints)
         claim_ownership(str(tmp_path), FolderOwner(group.spec.job_id, 2, 1))
         before = len(group.group.inventory.checkpoints)
-        await group.until(lambda: group.heard("CheckpointFailed"))
-        assert "attempt 1, generation 0 was replaced by attempt 2, generation 1" in group.heard("CheckpointFailed")[0]
+        await group.until(lambda: group.event_messages("CheckpointFailed"))
+        assert "attempt 1, generation 0 was replaced by attempt 2, generation 1" in group.event_messages("CheckpointFailed")[0]
         assert len([c for c in list_checkpoints(str(tmp_path)) if c.problem is None]) <= before
 
 
 async def test_the_corruption_drill_damages_a_checkpoint_and_verification_finds_it(tmp_path: Path) -> None:
-    async with led(led_spec(tmp_path, every_steps=20)) as group:
+    async with led(local_spec(tmp_path, every_steps=20)) as group:
         await group.launch()
         with pytest.raises(ValueError, match="no intact checkpoint to damage"):
             await group.tasks.corrupt_newest(())
         await group.until(lambda: len(group.group.inventory.checkpoints) >= 3 and not group.tasks.running)
         assert "was changed" in await group.tasks.corrupt_newest(group.group.inventory.damaged_urls)
         await group.until(lambda: group.group.inventory.damaged_urls)
-        (found,) = group.heard("StateUnusable")
+        (found,) = group.event_messages("StateUnusable")
         assert "does not match its checksum" in found
         assert "is damaged, caused by a drill: " in found
         for _ in range(2):
@@ -246,12 +246,12 @@ def make_read_only(place: Path) -> str:
 @pytest.mark.parametrize("spoil", [fill_up, use_up_inodes, make_read_only])
 def test_a_disk_that_takes_no_more_costs_the_checkpoint_and_nothing_else(small_disk: Path, spoil: Callable[[Path], str]) -> None:
     async def run() -> None:
-        async with led(led_spec(small_disk, every_steps=10, keep_last=2)) as group:
+        async with led(local_spec(small_disk, every_steps=10, keep_last=2)) as group:
             await group.launch()
             await group.until(lambda: len(group.group.inventory.checkpoints) >= 2)
             expected = spoil(small_disk)
-            await group.until(lambda: group.heard("CheckpointFailed"))
-            assert expected in group.heard("CheckpointFailed")[-1]
+            await group.until(lambda: group.event_messages("CheckpointFailed"))
+            assert expected in group.event_messages("CheckpointFailed")[-1]
             before = group.steps()
             await group.until(lambda: group.steps() > before + 5)
             valid = [c for c in list_checkpoints(str(small_disk)) if c.problem is None]
@@ -267,7 +267,7 @@ def test_a_disk_that_takes_no_more_costs_the_checkpoint_and_nothing_else(small_d
 
 def test_generation_numbers_continue_from_storage(tmp_path: Path) -> None:
     """Coordinator, agents and shared memory are all lost at once. The next checkpoint must still sort as the newest."""
-    given = led_spec(tmp_path)
+    given = local_spec(tmp_path)
     (tmp_path / "logs" / "a1" / "g7").mkdir(parents=True)
     (tmp_path / "logs" / "a2" / "g9").mkdir(parents=True)
     assert read_catalog(given, -1) == ((), 7)
@@ -278,12 +278,12 @@ def test_generation_numbers_continue_from_storage(tmp_path: Path) -> None:
 
 @pytest.mark.usefixtures("short_storage_timeouts")
 async def test_a_share_that_another_coordinator_asked_for_is_waited_for_and_written_once(tmp_path: Path) -> None:
-    async with led(led_spec(tmp_path), script_ending_at(30)) as group:
+    async with led(local_spec(tmp_path), script_ending_at(30)) as group:
         await group.launch()
         await wait_until_ranks_end(group)
         shares, pipe = group.agents[0].snapshots.shares, make_write_hang(tmp_path, 30)
         first, second = (asyncio.create_task(shares.write(WriteShare(30, 0))) for _ in range(2))
-        await group.until(lambda: shares.progress is not None, look=False)
+        await group.until(lambda: shares.progress is not None, checkpointing=False)
         assert not any((await asyncio.wait({first, second}, timeout=0.1))[0])
         shares.abandon(30)
         for write in (first, second):

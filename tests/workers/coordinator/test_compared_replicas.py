@@ -13,7 +13,7 @@ import keepstep
 from keepstep.protocol.reasons import EventReason
 from keepstep.snapshot.checkpoint_format import MANIFEST, parse_manifest
 from keepstep.snapshot.checkpoints.checkpoint import CheckpointWarning
-from tests.workers.local_agents import led_spec
+from tests.workers.local_agents import local_spec
 from workers.contract.messages import Origin, Outcome
 from workers.policy.model.group import Group
 from workers.policy.model.states import Ended
@@ -91,7 +91,7 @@ def train(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Train:
 
     async def main(case: str, nodes: int = 1, ranks: int = 2) -> Group:
         fields: dict[str, Any] = {"framework": "pytorch", "strategy": "ddp", "every_steps": 12, "env": {"CASE": case}}
-        async with coordinated(led_spec(tmp_path, nodes, processes_per_node=ranks // nodes, **fields), monkeypatch, SCRIPT) as local:
+        async with coordinated(local_spec(tmp_path, nodes, processes_per_node=ranks // nodes, **fields), monkeypatch, SCRIPT) as local:
             await local.until(lambda: isinstance(local.coordinator.group.state, Ended), 240)
             group = local.coordinator.group
         if case == "inner":
@@ -149,7 +149,9 @@ def test_a_resize_gives_each_rank_one_replica(train: Train, tmp_path: Path, monk
     fields: dict[str, Any] = {"framework": "pytorch", "strategy": "ddp", "origin": origin, "env": {"CASE": case}}
 
     async def main() -> Group:
-        async with coordinated(led_spec(tmp_path / "resized", processes_per_node=ranks, **fields), monkeypatch, SCRIPT + RESIZED) as local:
+        async with coordinated(
+            local_spec(tmp_path / "resized", processes_per_node=ranks, **fields), monkeypatch, SCRIPT + RESIZED
+        ) as local:
             await local.until(lambda: isinstance(local.coordinator.group.state, Ended), 240)
             return local.coordinator.group
 

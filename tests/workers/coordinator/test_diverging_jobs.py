@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 
 import keepstep
-from tests.workers.local_agents import led_spec
+from tests.workers.local_agents import local_spec
 from tests.workers.local_group import coordinated
 from workers.checkpoint.catalog import list_checkpoints, mark_abandoned
 from workers.contract.messages import GroupReport, Outcome
@@ -42,7 +42,7 @@ def train(storage: Path, patch: pytest.MonkeyPatch, factor: str, at: int, script
     env = {"FACTOR": factor, "AT": str(at)}
 
     async def run() -> GroupReport:
-        async with coordinated(led_spec(storage, env=env, **{"every_steps": 100} | changes), patch, script) as group:
+        async with coordinated(local_spec(storage, env=env, **{"every_steps": 100} | changes), patch, script) as group:
             await group.until(lambda: isinstance(group.coordinator.group.state, Ended), 120)
             return await group.coordinator.report()
 

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from keepstep.protocol.reasons import RECURRING
-from tests.workers.local_agents import led_spec
+from tests.workers.local_agents import local_spec
 from tests.workers.local_group import coordinated
 from workers.contract.messages import Outcome
 from workers.metrics.history import JobMetricReader
@@ -24,7 +24,7 @@ FLOAT16 = (Path(__file__).parents[2] / "keepstep/programs/train_mixed.py").read_
 @pytest.mark.exhaustive
 def test_overflowing_gradients_raise_no_alarm(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     env = {"ARGS": f"{STEPS} float16", "OMP_NUM_THREADS": "1"}
-    spec = led_spec(tmp_path, processes_per_node=2, framework="pytorch", strategy="ddp", every_steps=100, env=env)
+    spec = local_spec(tmp_path, processes_per_node=2, framework="pytorch", strategy="ddp", every_steps=100, env=env)
 
     async def train() -> Group:
         async with coordinated(spec, monkeypatch, FLOAT16) as local:

@@ -14,8 +14,8 @@ import pytest
 from keepstep.protocol.node_files import NodeFiles
 from keepstep.protocol.peer_address import PeerAddress
 from keepstep.protocol.report import RankPhase
-from tests.workers.local_agents import led, led_spec
-from tests.workers.make import GENERATION, NOTHING, NOW, VICTIM, group, look, rank, spec, status
+from tests.workers.local_agents import led, local_spec
+from tests.workers.make import GENERATION, NO_RESTORE, NOW, VICTIM, group, observe, rank, spec, status
 from workers.agent.ranks.rank_reports import urgent_fields
 from workers.contract.agent_messages import BrokenLink, LaunchOrder
 from workers.contract.messages import NodePlace
@@ -59,7 +59,7 @@ def test_steps_send_nothing_and_orders_stay_small(bench: ModuleType) -> None:
 def training(nodes: int) -> tuple[CoordinatorCore, GroupObservation]:
     leader = CoordinatorCore(spec(nodes), 1, NOW)
     leader.group = group(Training(NOW - 10), given=spec(nodes), has_progressed=True, incarnations={n: f"i{n}" for n in range(nodes)})
-    return leader, look(*(status(n, rank(n)) for n in range(nodes)))
+    return leader, observe(*(status(n, rank(n)) for n in range(nodes)))
 
 
 def test_the_server_gets_many_ranks_seldom_but_at_once_in_a_new_phase() -> None:
@@ -76,7 +76,7 @@ def test_rules_allow_for_slower_heartbeats(nodes: int, lost: set[int], step: int
     port = PeerAddress("10.0.0.2", 1, "t")
     witness = status(0, peer_address=PeerAddress("10.0.0.1", 1, "t"), broken_links=(BrokenLink(port, 2.5),))
     others = (AgentObservation(n, status(n, peer_address=replace(port, port=n)), heard_at=NOW - 2.1) for n in range(1, nodes))
-    observation = look(AgentObservation(0, witness, heard_at=NOW), *others)
+    observation = observe(AgentObservation(0, witness, heard_at=NOW), *others)
     assert find_lost_nodes(group(Training(NOW - 10), given=spec(nodes)), observation, NOW).keys() == lost
     assert choose_future_step([rank(n) for n in range(nodes)]) == step
 
@@ -84,7 +84,7 @@ def test_rules_allow_for_slower_heartbeats(nodes: int, lost: set[int], step: int
 def test_a_secondary_failure_is_not_judged_before_a_slow_heartbeat_is_overdue() -> None:
     leader, observation = training(1024)
     quiet = (replace(agent, heard_at=NOW - 0.2) for agent in observation.agents[1:])
-    assert decide_group(leader.group, look(status(0, VICTIM), *quiet), NOW + 5).reason == "WaitingForCulprit"
+    assert decide_group(leader.group, observe(status(0, VICTIM), *quiet), NOW + 5).reason == "WaitingForCulprit"
 
 
 @pytest.mark.parametrize(("phase", "at_once"), [(RankPhase.EVAL, False), (RankPhase.PAUSED, True), (RankPhase.DONE, True)])
@@ -94,14 +94,14 @@ def test_a_phase_that_may_follow_each_step_waits_for_the_heartbeat(phase: RankPh
 
 def test_an_agent_remembers_the_newest_active_nodes_and_trusted_hosts(tmp_path: Path) -> None:
     async def run() -> None:
-        async with led(led_spec(tmp_path), script="") as one:
+        async with led(local_spec(tmp_path), script="") as one:
             (agent,), first, new = one.agents, one.spec.nodes[0], NodePlace(1, "n1")
             await one.until(lambda: agent.parts.launcher.ready)
             await agent.apply(1, AdoptActiveNodes((1, 9), (0, 1), (new,)))
             late = await agent.apply(1, AdoptActiveNodes((1, 8), (0,), ()))
             assert late.active_nodes_hash == replace(one.spec, nodes=(first, new)).active_nodes_hash
             for one.generation, hosts in ((GENERATION, ("10.9.9.9",)), (GENERATION + 1, ())):
-                launched = await agent.apply(1, LaunchRanks(LaunchOrder(one.generation, NOTHING, 1, "127.0.0.1", 1, False, hosts=hosts)))
+                launched = await agent.apply(1, LaunchRanks(LaunchOrder(one.generation, NO_RESTORE, 1, "127.0.0.1", 1, False, hosts=hosts)))
                 assert launched.generation == one.generation
                 assert "10.9.9.9" in NodeFiles(agent.context.shm).trusted().read_text()
                 await one.stop()

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from tests.workers.local_agents import led_spec
+from tests.workers.local_agents import local_spec
 from tests.workers.local_group import coordinated
 from workers.contract.messages import GroupReport
 from workers.policy.model.states import Ended
@@ -61,7 +61,7 @@ if generation < 3:
 @pytest.fixture
 def run_job(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Any:
     async def run(script: str, **fields: Any) -> GroupReport:
-        spec = led_spec(tmp_path, processes_per_node=1, snapshot_every_steps=1, **fields)
+        spec = local_spec(tmp_path, processes_per_node=1, snapshot_every_steps=1, **fields)
         async with coordinated(spec, monkeypatch, HELPERS + script) as group:
             await group.until(lambda: isinstance(group.coordinator.group.state, Ended), within=240)
             return await group.coordinator.report()

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from keepstep.protocol.reasons import EventReason
-from tests.workers.local_agents import led_spec
+from tests.workers.local_agents import local_spec
 from tests.workers.local_group import Actor, Group, coordinated
 from workers.contract.group_spec import Assignment
 from workers.contract.messages import NodePlace
@@ -39,8 +39,8 @@ def test_a_group_that_closes_cleans_up_after_its_silent_reserve(tmp_path: Path, 
     cleaned: list[NodePlace] = []
 
     async def run() -> None:
-        async with coordinated(led_spec(tmp_path), monkeypatch) as group:
-            (await add_reserve(group)).answers.clear()
+        async with coordinated(local_spec(tmp_path), monkeypatch) as group:
+            (await add_reserve(group)).responsive.clear()
             monkeypatch.setattr(agents, "clean_up_machine", lambda key, place: not cleaned.append(place))
             assert await asyncio.wait_for(group.coordinator.close(1), agents.CLOSE_S)
             assert cleaned == [RESERVE_NODE]
@@ -50,7 +50,7 @@ def test_a_group_that_closes_cleans_up_after_its_silent_reserve(tmp_path: Path, 
 
 def test_users_get_the_notes_of_a_reserve_only_once_it_is_granted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def run() -> None:
-        async with coordinated(led_spec(tmp_path, nodes=2), monkeypatch) as group:
+        async with coordinated(local_spec(tmp_path, nodes=2), monkeypatch) as group:
 
             def has_note() -> bool:
                 return any(event.message == "a file was added" for event in group.coordinator.group.event_log.events)
@@ -69,7 +69,7 @@ def test_users_get_the_notes_of_a_reserve_only_once_it_is_granted(tmp_path: Path
 
 def test_an_input_that_has_changed_on_a_reserve_does_not_end_the_job(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def run() -> None:
-        async with coordinated(led_spec(tmp_path, nodes=2), monkeypatch) as group:
+        async with coordinated(local_spec(tmp_path, nodes=2), monkeypatch) as group:
             reserve = await add_reserve(group)
             reserve.agent.parts.setup.problem, reserve.agent.parts.setup.input_changed = "'a.txt' is gone", True
             await await_status(group, reserve)

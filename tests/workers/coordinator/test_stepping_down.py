@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from tests.workers.local_agents import led_spec
+from tests.workers.local_agents import local_spec
 from tests.workers.local_group import coordinated
 from workers.contract.messages import GroupReport
 from workers.policy.model.states import Ended
@@ -79,7 +79,7 @@ def read_steps(folder: Path) -> StepsByTrainerAndGeneration:
 @pytest.fixture
 def run_job(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Any:
     async def run(script: str, command: str, **fields: Any) -> tuple[GroupReport, StepsByTrainerAndGeneration]:
-        spec = led_spec(tmp_path, processes_per_node=1, snapshot_every_steps=1, command=("sh", "-c", command), **fields)
+        spec = local_spec(tmp_path, processes_per_node=1, snapshot_every_steps=1, command=("sh", "-c", command), **fields)
         async with coordinated(spec, monkeypatch, script) as group:
             await group.until(lambda: isinstance(group.coordinator.group.state, Ended), within=240)
             return await group.coordinator.report(), read_steps(tmp_path)

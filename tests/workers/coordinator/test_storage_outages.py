@@ -20,7 +20,7 @@ from orchestrator.storage import logs
 from orchestrator.storage.checkpoints import StoredCheckpoints
 from orchestrator.storage.files import JobFileReader
 from tests.keepstep.snapshot.object_store import s3_url as s3_url  # a fixture
-from tests.workers.local_agents import led_spec
+from tests.workers.local_agents import local_spec
 from tests.workers.local_group import Group, coordinated
 from workers.contract.messages import GroupReport, Outcome
 from workers.policy.model.states import Ended, Training
@@ -85,7 +85,7 @@ async def wait_for_step(group: Group, step: int) -> None:
 def test_a_kill_an_error_and_the_end_wait_for_the_storage(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, outage: str) -> None:
     async def run() -> GroupReport:
         mount(tmp_path, "real")
-        async with coordinated(led_spec(tmp_path / "mount/job", 2, env={"GATES": str(tmp_path)}), monkeypatch, TRAINS) as group:
+        async with coordinated(local_spec(tmp_path / "mount/job", 2, env={"GATES": str(tmp_path)}), monkeypatch, TRAINS) as group:
             for step in (10, 20, 29):
                 await wait_for_step(group, step)
                 mount(tmp_path, outage)
@@ -107,7 +107,7 @@ def test_a_kill_an_error_and_the_end_wait_for_the_storage(tmp_path: Path, monkey
 
 
 def test_after_a_power_cut_a_job_waits_for_its_mount(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    first = led_spec(tmp_path / "mount/job", env={"GATES": str(tmp_path)}, every_steps=10)
+    first = local_spec(tmp_path / "mount/job", env={"GATES": str(tmp_path)}, every_steps=10)
 
     async def run() -> None:
         mount(tmp_path, "real")
@@ -126,7 +126,7 @@ def test_after_a_power_cut_a_job_waits_for_its_mount(tmp_path: Path, monkeypatch
             await wait_for_step(group, 20)
             assert (await group.coordinator.report()).resumed_step == 10
         finally:
-            group.kill()
+            group.kill_coordinator()
             await group.lose_agents()
 
     asyncio.run(run())
@@ -139,7 +139,7 @@ def test_an_object_store_gets_the_last_files_later(
     monkeypatch.setattr(working_dir, "USERS_TMP", tmp_path / "node")
     with zipfile.ZipFile(bundle := tmp_path / "code.zip", "w") as packed:
         packed.writestr("train.py", WRITES)
-    given = led_spec(tmp_path, storage_url=s3_url, bundle_url=str(bundle), env={"GATE": str(tmp_path / "go")}, outputs=outputs)
+    given = local_spec(tmp_path, storage_url=s3_url, bundle_url=str(bundle), env={"GATE": str(tmp_path / "go")}, outputs=outputs)
     read_only = {"Effect": "Deny", "Principal": "*", "Action": "s3:PutObject", "Resource": "arn:aws:s3:::bucket/*"}
 
     async def run() -> GroupReport:
@@ -152,7 +152,7 @@ def test_an_object_store_gets_the_last_files_later(
             fsspec.filesystem("s3").call_s3("delete_bucket_policy", Bucket="bucket")
             return await wait_for_final_report(group)
         finally:
-            group.kill()
+            group.kill_coordinator()
             await group.lose_agents()
 
     report = asyncio.run(run())

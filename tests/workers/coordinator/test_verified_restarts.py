@@ -15,7 +15,7 @@ from safetensors.numpy import load_file
 from keepstep.protocol.reasons import EventReason
 from keepstep.snapshot.checkpoint_format import rank_file
 from keepstep.snapshot.slots import iter_headers
-from tests.workers.local_agents import led_spec
+from tests.workers.local_agents import local_spec
 from tests.workers.replication.ports import flip
 from workers.agent.actor import Agent
 from workers.contract.group_spec import Assignment
@@ -121,7 +121,7 @@ def run_scenario(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> RunScenario
     async def main(scenario: Callable[[Job], Awaitable[None]], nodes: int = 1, **changes: Any) -> None:
         (until := tmp_path / "work" / "until").parent.mkdir()
         until.touch()
-        async with coordinated(led_spec(tmp_path, nodes, **changes), monkeypatch, SCRIPT) as local:
+        async with coordinated(local_spec(tmp_path, nodes, **changes), monkeypatch, SCRIPT) as local:
             job = Job(local, until)
             for count in (1, 2, 3):
                 await job.train(count * changes.get("snapshot_every_steps", 1))
@@ -133,8 +133,8 @@ def run_scenario(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> RunScenario
 def test_only_the_first_recovery_repeats_a_step_and_no_checkpoint_is_missed(run_scenario: RunScenario) -> None:
     async def scenario(job: Job) -> None:
         assert await job.kill() == 2
-        job.local.kill()
-        job.local.lead()
+        job.local.kill_coordinator()
+        job.local.start_coordinator()
         await job.until(lambda: job.group.ranks)
         await job.protect(3)
         await job.train(4)

@@ -20,7 +20,7 @@ from orchestrator.errors import RefusedError
 from orchestrator.storage import logs
 from orchestrator.storage.files import JobFileReader
 from tests.keepstep.snapshot.object_store import s3_url as s3_url  # a fixture
-from tests.workers.local_agents import NO_SECRETS, led_spec
+from tests.workers.local_agents import NO_SECRETS, local_spec
 from tests.workers.local_group import Actor, Group
 from workers.agent import job_files
 from workers.agent.actor import Agent
@@ -172,20 +172,20 @@ async def test_two_nodes_with_their_own_disks_restart_and_deliver(tmp_path: Path
     with zipfile.ZipFile(bundle := tmp_path / "code.zip", "w") as packed:
         packed.writestr("train.py", SCRIPT)
     job = "job-" + "".join(random.choices(string.ascii_lowercase, k=12))
-    given = led_spec(tmp_path, 2, job_id=job, storage_url=s3_url, bundle_url=str(bundle), outputs={"model": "out"})
+    given = local_spec(tmp_path, 2, job_id=job, storage_url=s3_url, bundle_url=str(bundle), outputs={"model": "out"})
     files = JobFileReader(job, s3_url, given.outputs)
 
     def printed(generation: int) -> list[bytes]:
         return [logs.read_log(parts, None, 1000).data for parts in logs.LogStore(s3_url).ranks(1, generation).values()]
 
     group = Group(given, monkeypatch)
-    group.placed.clear()
+    group.can_create_agents.clear()
     try:
         for place in given.nodes:
             monkeypatch.setattr(working_dir, "USERS_TMP", tmp_path / place.node_id)
             group.actors[place.index] = Actor(Agent(given, place, "127.0.0.1", False, NO_SECRETS, "tests"))
             await group.until(lambda: all(actor.agent.parts.launcher.ready for actor in group.actors.values()))
-        group.placed.set()
+        group.can_create_agents.set()
         await group.until(lambda: files.list_files_below("saved") and printed(0) == [b"waiting\n"] * 2)
         assert files.list_files_below("work") == []
         os.kill(group.actors[0].agent.ranks.pids()[0], signal.SIGKILL)
@@ -197,7 +197,7 @@ async def test_two_nodes_with_their_own_disks_restart_and_deliver(tmp_path: Path
         assert printed(1) == [b"done"] * 2
     finally:
         monkeypatch.setattr(processes, "USERS_TMP", tmp_path / "n0")
-        group.kill()
+        group.kill_coordinator()
         await group.lose_agents()
     stored = {file.path: b"".join(files.read(file, 0, file.bytes)) for file in files.list_files_below("outputs")}
     assert stored == {"outputs/model/shard-0": b"7", "outputs/model/shard-1": b"7"}
@@ -245,7 +245,7 @@ def test_a_file_that_grows_after_it_was_listed_is_read_only_up_to_the_limit(s3_u
 def test_an_attempt_warns_if_a_lost_one_left_no_files_here(
     tmp_path: Path, s3_url: str, monkeypatch: pytest.MonkeyPatch, was_lost: bool, has_files: bool, warns: bool
 ) -> None:
-    given = led_spec(tmp_path, 1, storage_url=s3_url, attempt=2, first_generation=1, prior_best_step=5, follows_failure=was_lost)
+    given = local_spec(tmp_path, 1, storage_url=s3_url, attempt=2, first_generation=1, prior_best_step=5, follows_failure=was_lost)
     monkeypatch.setattr(working_dir, "USERS_TMP", tmp_path)
     if has_files:
         Node(tmp_path / given.job_id, s3_url)

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 import xxhash
 
-from tests.workers.local_agents import led_spec
+from tests.workers.local_agents import local_spec
 from tests.workers.local_group import Group, coordinated
 from tests.workers.make import spec
 from workers.agent import job_files
@@ -103,7 +103,7 @@ async def test_a_kill_while_outputs_are_stored_only_delays_success(
 ) -> None:
     monkeypatch.setattr(job_files, "STORE_PAUSES_S", (0.05,) * 2000)
     (tmp_path / "outputs").symlink_to("/tmp")  # so that storing cannot end
-    async with coordinated(led_spec(tmp_path, outputs=OUTPUTS), monkeypatch, WRITES) as running:
+    async with coordinated(local_spec(tmp_path, outputs=OUTPUTS), monkeypatch, WRITES) as running:
         await running.until(lambda: running.actors and ("store", 0) in running.actors[0].agent.parts.files._tasks)
         assert "storing the outputs" in (await running.coordinator.report()).message
         if victim == "agent":
@@ -111,8 +111,8 @@ async def test_a_kill_while_outputs_are_stored_only_delays_success(
             dying.died = True
             await dying.agent.parts.close()
         else:
-            running.kill()
-            running.lead()
+            running.kill_coordinator()
+            running.start_coordinator()
         (tmp_path / "outputs").unlink()
         assert await outcome_of(running) is Outcome.SUCCEEDED
         assert [file.path for file in read_manifest(LocalFolder(tmp_path / "outputs"), "model")] == ["w"]
@@ -125,12 +125,12 @@ async def test_a_file_of_the_code_is_no_result(tmp_path: Path, monkeypatch: pyte
     with zipfile.ZipFile(bundle := tmp_path / "code.zip", "w") as packed:
         packed.writestr("train.py", "import os; os.listdir('out/model')")
         packed.writestr(f"out/model/{name}", "from last week")
-    running = Group(led_spec(tmp_path / "job", bundle_url=str(bundle), outputs=OUTPUTS), monkeypatch)
+    running = Group(local_spec(tmp_path / "job", bundle_url=str(bundle), outputs=OUTPUTS), monkeypatch)
     try:
         assert await outcome_of(running) is Outcome.FAILED
         assert said in running.coordinator.group.ending.message
     finally:
-        running.kill()
+        running.kill_coordinator()
         await running.lose_agents()
 
 
@@ -138,7 +138,7 @@ async def test_a_file_of_the_code_is_no_result(tmp_path: Path, monkeypatch: pyte
 async def test_outputs_that_cannot_be_stored_end_the_attempt(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(job_files, "STORE_PAUSES_S", ())
     (tmp_path / "outputs").touch()
-    async with coordinated(led_spec(tmp_path, outputs=OUTPUTS, max_infrastructure=0), monkeypatch, WRITES) as running:
+    async with coordinated(local_spec(tmp_path, outputs=OUTPUTS, max_infrastructure=0), monkeypatch, WRITES) as running:
         assert await outcome_of(running) is Outcome.LOST
         assert "its outputs were not stored" in running.coordinator.group.ending.message
 

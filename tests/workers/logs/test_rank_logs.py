@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 from keepstep.common.secrets import SecretMask
-from tests.workers.local_agents import led, led_spec
+from tests.workers.local_agents import led, local_spec
 from workers.logs import capture as logs
 from workers.logs import parts as log_parts
 from workers.logs.capture import TAIL_BYTES, TAIL_LINES, LogPump, log_name
@@ -188,11 +188,11 @@ async def test_a_launch_makes_room_for_its_logs(tmp_path: Path) -> None:
         path.parent.mkdir(parents=True)
         path.touch()
         os.truncate(path, log_parts.PART_BYTES)
-    async with led(led_spec(tmp_path), "print('new')") as group:
+    async with led(local_spec(tmp_path), "print('new')") as group:
         group.generation = 7
         await group.launch()
         await group.until(
-            lambda: size_of(logs[1]) == len(REMOVED_NOTE) and size_of(tmp_path / log_name(1, 8, 0)) == len("new\n"), look=False
+            lambda: size_of(logs[1]) == len(REMOVED_NOTE) and size_of(tmp_path / log_name(1, 8, 0)) == len("new\n"), checkpointing=False
         )
     assert [size_of(path) for path in logs] == [len(REMOVED_NOTE)] * 2 + [log_parts.PART_BYTES] * 6
     assert (tmp_path / log_name(1, 8, 0)).read_text() == "new\n"

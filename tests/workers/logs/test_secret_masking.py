@@ -21,7 +21,7 @@ from keepstep.protocol.reasons import EventReason
 from keepstep.protocol.report import ErrorReport
 from keepstep.snapshot.slots import StoredSnapshot
 from orchestrator.jobs.spec.job_spec import MAX_SECRETS_BYTES
-from tests.workers.local_agents import led, led_spec
+from tests.workers.local_agents import led, local_spec
 from tests.workers.local_ranks import ranked
 from tests.workers.make import spec
 from workers.contract.agent_messages import AgentStatus, CheckpointProblem, FetchStatus, ProcessStack, RankStacks, RestoreRejection
@@ -124,10 +124,10 @@ def test_an_agent_status_has_its_texts_masked_but_not_its_names() -> None:
 
 async def test_a_path_that_contains_a_secret_is_still_found(tmp_path: Path) -> None:
     url, file = f"{tmp_path}/postgres/checkpoints/step-5", "out/postgres.pt"
-    given = led_spec(tmp_path / "postgres", files=(file,))
+    given = local_spec(tmp_path / "postgres", files=(file,))
     async with led(given, "print('to postgres')", Secrets({"DB_USER": "postgres"})) as group:
         await group.launch()
-        await group.until(lambda: group.agents[0].status().missing_files is not None, look=False)
+        await group.until(lambda: group.agents[0].status().missing_files is not None, checkpointing=False)
         status = await group.agents[0].apply(1, StageCheckpoint(url))
     assert (list(status.staged), status.missing_files, status.ranks[0].tail) == ([url], (file,), "to ***")
 

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from keepstep.protocol.report import RankPhase, StepTimes
-from tests.workers.make import END, change_group, spec
+from tests.workers.make import END_REQUEST, change_group, spec
 from workers.contract.messages import FailureClass, FollowUp, Incident, RankReport, RankState
 from workers.policy.accounting import build_timesheet, update_time_account
 from workers.policy.endings import ON_REQUEST
@@ -146,7 +146,7 @@ def test_counted_steps_that_may_be_repeated_are_unmeasured(loaded: int, expected
 
 def test_an_interrupted_evaluation_counts_as_between_steps_until_the_suspension(timeline: Timeline) -> None:
     timeline.ranks(11, phase=RankPhase.EVAL)
-    timeline.at(100, state=Terminating(100), end_request=END)
+    timeline.at(100, state=Terminating(100), end_request=END_REQUEST)
     assert timeline.end(130) == STARTUP_SECONDS | {"between_steps": 90, "ending": 30}
 
 

@@ -9,23 +9,23 @@ import pytest
 
 from keepstep.protocol.report import Source
 from tests.workers.make import (
+    BOTH_STOPPED_AT_40,
     GENERATION,
-    LEFT_40,
     NOW,
     TRAINS,
+    catalog_entry,
     change_group,
+    checkpoint_problem,
     committed,
     ended,
-    found,
     group,
-    held,
-    look,
+    observe,
+    observe_ranks,
     outcome_of,
     rank,
-    ranks_seen,
     spec,
     status,
-    unfit,
+    stored_snapshot,
 )
 from workers.contract.agent_messages import RestoreOrder
 from workers.contract.messages import CheckpointRecord, Outcome
@@ -59,7 +59,7 @@ READ_BACK_DONE = CheckpointState(read_back=AT_40.url)
 
 def pins(*steps: int | None, **changes: Any) -> GroupObservation:
     """Both ranks train; the step that each has pinned."""
-    return look(*(status(n, rank(n), pinned={} if s is None else {n: s}) for n, s in enumerate(steps)), **changes)
+    return observe(*(status(n, rank(n), pinned={} if s is None else {n: s}) for n, s in enumerate(steps)), **changes)
 
 
 def trains(*records: CheckpointRecord, state: CheckpointState = READ_BACK_DONE, **changes: Any) -> Group:
@@ -72,7 +72,7 @@ def trains(*records: CheckpointRecord, state: CheckpointState = READ_BACK_DONE, 
         pytest.param(trains(), pins(None, None), (), id="no pin"),
         pytest.param(trains(), pins(40, None), (), id="one rank has not pinned yet"),
         pytest.param(trains(), pins(40, 40), (SAVE,), id="all ranks have pinned"),
-        pytest.param(trains(spec=spec(1)), look(status(0, rank(0), pinned={0: 40})), (SAVE,), id="a single node has no peer to copy to"),
+        pytest.param(trains(spec=spec(1)), observe(status(0, rank(0), pinned={0: 40})), (SAVE,), id="a single node has no peer to copy to"),
         pytest.param(trains(), pins(40, 40, tasks=frozenset({SAVE})), (), id="a save is already running"),
         pytest.param(trains(), pins(40, 40, tasks=frozenset({DRILL})), (SAVE,), id="the check of a drill holds up nothing"),
         pytest.param(trains(), pins(40, 40, storage_hangs=True), (UNPIN,), id="storage hangs"),
@@ -84,7 +84,7 @@ def trains(*records: CheckpointRecord, state: CheckpointState = READ_BACK_DONE, 
         pytest.param(trains(replace(AT_40, generation=2)), pins(40, 40), (UNPIN,), id="an earlier generation saved the step"),
         pytest.param(trains(AT_40), pins(None, None), (), id="saved and unpinned"),
         pytest.param(trains(), pins(40, 42), (UNPIN,), id="a pin is left over"),
-        pytest.param(group(Training(NOW - 10)), ranks_seen(rank(0, step=None), rank(1)), (), id="no step yet"),
+        pytest.param(group(Training(NOW - 10)), observe_ranks(rank(0, step=None), rank(1)), (), id="no step yet"),
     ],
 )
 def test_a_step_is_saved_once_all_ranks_have_pinned_it_and_storage_is_ready(before: Group, seen: GroupObservation, actions: Any) -> None:
@@ -104,7 +104,7 @@ def test_if_only_some_ranks_drop_a_pinned_snapshot_all_are_asked_for_a_later_ste
         (47, (45, None), (UnpinSnapshots((45,)),)),
         (48, (None, None), ()),
     ]:
-        seen = look(*(status(n, rank(n, step=step), pinned={} if pin is None else {n: pin}) for n, pin in enumerate(pinned)))
+        seen = observe(*(status(n, rank(n, step=step), pinned={} if pin is None else {n: pin}) for n, pin in enumerate(pinned)))
         decision = decide_group(now, seen, NOW)
         assert decision.actions == actions, step
         now = decision.group
@@ -137,9 +137,9 @@ def test_steps_that_are_done_again_are_saved_too() -> None:
     assert choose_checkpoint_step(before, again, (-1, 0), now - 2) is None
 
 
-LISTED = tuple(found(step) for step in (40, 30, 20, 10))
-EIGHT_LISTED = (*LISTED, *map(found, (9, 8, 7, 6)))
-PRUNE_OLD = PruneCheckpoints(tuple(found(step).url for step in range(6, 11)))
+LISTED = tuple(catalog_entry(step) for step in (40, 30, 20, 10))
+EIGHT_LISTED = (*LISTED, *map(catalog_entry, (9, 8, 7, 6)))
+PRUNE_OLD = PruneCheckpoints(tuple(catalog_entry(step).url for step in range(6, 11)))
 
 
 @pytest.mark.parametrize(
@@ -184,7 +184,7 @@ PRUNE_OLD = PruneCheckpoints(tuple(found(step).url for step in range(6, 11)))
             id="a drill is not checked",
         ),
         pytest.param(
-            CheckpointsPruned((found(10).url,), ("x is in use",)),
+            CheckpointsPruned((catalog_entry(10).url,), ("x is in use",)),
             (),
             ["CheckpointFailed: x is in use. KeepStep tries again after each checkpoint"],
             id="a checkpoint cannot be removed",
@@ -232,23 +232,32 @@ def test_the_backoff_has_an_upper_limit() -> None:
     ("listed", "facts", "gone"),
     [
         pytest.param(LISTED, {}, (10,), id="three are kept"),
-        pytest.param((*LISTED, found(5)), {}, (5, 10), id="the oldest first"),
+        pytest.param((*LISTED, catalog_entry(5)), {}, (5, 10), id="the oldest first"),
         pytest.param(
-            (*LISTED, found(5)),
-            {"has_progressed": False, "restore": RestoreOrder(Source.STORAGE, 5, found(5).url)},
+            (*LISTED, catalog_entry(5)),
+            {"has_progressed": False, "restore": RestoreOrder(Source.STORAGE, 5, catalog_entry(5).url)},
             (10,),
             id="the restored checkpoint stays",
         ),
-        pytest.param((found(40), found(30, "torn"), *LISTED[2:]), {}, (30,), id="a damaged checkpoint goes"),
-        pytest.param((found(40), replace(found(30), manifest=False, problem=unfit("torn")), found(20)), {}, (30,), id="a torn write goes"),
-        pytest.param((replace(found(50), manifest=False), *LISTED[:3]), {}, (), id="a newer write may still go on"),
-        pytest.param((*(replace(c, finite=False) for c in LISTED[:3]), found(10)), {}, (20,), id="a rollback would need the finite one"),
+        pytest.param((catalog_entry(40), catalog_entry(30, "torn"), *LISTED[2:]), {}, (30,), id="a damaged checkpoint goes"),
+        pytest.param(
+            (catalog_entry(40), replace(catalog_entry(30), manifest=False, problem=checkpoint_problem("torn")), catalog_entry(20)),
+            {},
+            (30,),
+            id="a torn write goes",
+        ),
+        pytest.param((replace(catalog_entry(50), manifest=False), *LISTED[:3]), {}, (), id="a newer write may still go on"),
+        pytest.param(
+            (*(replace(c, finite=False) for c in LISTED[:3]), catalog_entry(10)), {}, (20,), id="a rollback would need the finite one"
+        ),
     ],
 )
 def test_a_verified_checkpoint_prunes_those_that_are_no_longer_needed(listed: Any, facts: dict[str, Any], gone: tuple[int, ...]) -> None:
     before = trains(AT_40, **facts)
     actions = decide_group(before, pins(None, None, task_results=(CheckpointVerified(READ, None, 0.1, listed),)), NOW).actions
-    assert [a.urls for a in actions if isinstance(a, PruneCheckpoints)] == ([tuple(found(step).url for step in gone)] if gone else [])
+    assert [a.urls for a in actions if isinstance(a, PruneCheckpoints)] == (
+        [tuple(catalog_entry(step).url for step in gone)] if gone else []
+    )
 
 
 LAST_SAVE = replace(SAVE, last=True)
@@ -303,31 +312,31 @@ LAST_SAVE = replace(SAVE, last=True)
     ],
 )
 def test_a_finished_job_saves_and_verifies_its_last_state(facts: dict[str, Any], seen: dict[str, Any], actions: Any, expected: str) -> None:
-    decision = decide_group(group(Saving(NOW - 10, SUCCESS), **facts), look(*LEFT_40, **seen), NOW)
+    decision = decide_group(group(Saving(NOW - 10, SUCCESS), **facts), observe(*BOTH_STOPPED_AT_40, **seen), NOW)
     assert decision.actions == (actions or ())
     assert (type(decision.group.state), outcome_of(decision.group)) == (Ended if actions is None else Saving, Outcome.SUCCEEDED)
     assert expected in decision.group.ending.message
 
 
 def test_after_a_damaged_snapshot_the_step_before_is_saved_and_the_job_says_so() -> None:
-    left = [status(n, own_snapshots=(held(n, 39), held(n, 40))) for n in range(2)]
+    left = [status(n, own_snapshots=(stored_snapshot(n, 39), stored_snapshot(n, 40))) for n in range(2)]
     damaged, at_39 = TaskFailed(LAST_SAVE, "flipped", unusable=True), committed(39)
-    first = decide_group(group(Saving(NOW - 10, SUCCESS)), look(*left, task_results=(damaged,)), NOW)
+    first = decide_group(group(Saving(NOW - 10, SUCCESS)), observe(*left, task_results=(damaged,)), NOW)
     assert first.actions == (replace(LAST_SAVE, step=39),)
     assert first.group.event_log.events[-1].message == "step 40: flipped. KeepStep saves an older step instead, if all ranks have one"
     end = decide_group(
-        first.group, look(*left, task_results=(CheckpointSaved(at_39), CheckpointVerified(VerifyCheckpoint(at_39.url), None, 0.1))), NOW
+        first.group, observe(*left, task_results=(CheckpointSaved(at_39), CheckpointVerified(VerifyCheckpoint(at_39.url), None, 0.1))), NOW
     ).group
     assert (end.ending.outcome, end.ending.unsaved) == (
         Outcome.SUCCEEDED,
         "a snapshot of step 40 was damaged, so the newest checkpoint has step 39",
     )
-    without_older = decide_group(group(Saving(NOW - 10, SUCCESS)), look(*LEFT_40, task_results=(damaged,)), NOW).group
+    without_older = decide_group(group(Saving(NOW - 10, SUCCESS)), observe(*BOTH_STOPPED_AT_40, task_results=(damaged,)), NOW).group
     assert without_older.ending.unsaved == "a snapshot of step 40 was damaged"
 
 
 def test_a_generation_that_has_failed_starts_no_checkpoint() -> None:
-    decision = decide_group(trains(), look(status(0, rank(0), pinned={0: 40}), status(1, ended(1, -9), pinned={1: 40})), NOW)
+    decision = decide_group(trains(), observe(status(0, rank(0), pinned={0: 40}), status(1, ended(1, -9), pinned={1: 40})), NOW)
     assert type(decision.group.state) is Stopping
     assert not any(isinstance(a, SaveCheckpoint) for a in decision.actions)
 

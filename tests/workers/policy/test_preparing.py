@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from orchestrator.nodes.rules.suspects import gives_strike
-from tests.workers.make import NOW, look, spec, status
+from tests.workers.make import NOW, observe, spec, status
 from workers.contract.group_spec import RuntimeSpec
 from workers.contract.messages import Bucket, FailureClass, GroupPhase, Outcome
 from workers.policy.accounting import build_timesheet
@@ -19,7 +19,7 @@ def group_after(*turns: tuple[float, dict[str, object], dict[str, object]]) -> G
     """Each turn is (seconds since the start, status of node 0, status of node 1)."""
     group = new_group(spec(runtime=RuntimeSpec(inherit=True)), NOW)
     for seconds, first, second in turns:
-        group = decide_group(group, look(status(0, **first), status(1, **second)), NOW + seconds).group
+        group = decide_group(group, observe(status(0, **first), status(1, **second)), NOW + seconds).group
     return group
 
 

@@ -12,17 +12,17 @@ from keepstep.protocol.report import Source
 from tests.workers.make import (
     NOW,
     STORAGE_30,
+    catalog_entry,
     committed,
     event_reasons,
-    found,
     group,
-    held,
     idle,
-    look,
-    short,
+    observe,
+    observe_snapshots,
     spec,
+    state_actions_reason,
     status,
-    with_memory,
+    stored_snapshot,
 )
 from workers.contract.agent_messages import AgentStatus, FetchPlan, FetchStatus, RestoreOrder, SnapshotCopy, SnapshotHolder
 from workers.policy.machine import decide_group
@@ -40,7 +40,7 @@ def node(index: int, *holdings: Any, copies: tuple[tuple[int, int], ...] = (), k
 
 
 def unverified(rank: int, step: int) -> Any:
-    return replace(held(rank, step), verified=False)
+    return replace(stored_snapshot(rank, step), verified=False)
 
 
 def from_memory(step: int, pending: bool = False) -> RestoreOrder:
@@ -52,35 +52,49 @@ def from_peers(step: int) -> RestoreOrder:
 
 
 # Node 1 has lost everything. Node 0 has received rank 1's own state of step 20.
-NODE_1_WIPED = look(node(0, held(0, 20), held(0, 40), copies=((1, 20),)), node(1))
-SHARED_PART_DAMAGED = look(node(0, held(0, 40, shared=False), held(0, 39)), node(1, held(1, 40), held(1, 39)))
-UNVERIFIED = look(node(0, unverified(0, 39), unverified(0, 40)), node(1, unverified(1, 39), unverified(1, 40)))
+NODE_1_WIPED = observe(node(0, stored_snapshot(0, 20), stored_snapshot(0, 40), copies=((1, 20),)), node(1))
+SHARED_PART_DAMAGED = observe(
+    node(0, stored_snapshot(0, 40, shared=False), stored_snapshot(0, 39)), node(1, stored_snapshot(1, 40), stored_snapshot(1, 39))
+)
+UNVERIFIED = observe(node(0, unverified(0, 39), unverified(0, 40)), node(1, unverified(1, 39), unverified(1, 40)))
 
 
 @pytest.mark.parametrize(
     ("seen", "restore"),
     [
-        pytest.param(with_memory((39, 40), (39, 40)), from_memory(40), id="whole in memory"),
+        pytest.param(observe_snapshots((39, 40), (39, 40)), from_memory(40), id="whole in memory"),
         pytest.param(UNVERIFIED, from_memory(40, pending=True), id="not verified yet"),
         pytest.param(
-            look(node(0, unverified(0, 30), unverified(0, 40)), node(1, unverified(1, 30))),
+            observe(node(0, unverified(0, 30), unverified(0, 40)), node(1, unverified(1, 30))),
             from_memory(30, True),
             id="only some have the newer one",
         ),
-        pytest.param(look(node(0, held(0, 40, shared=False)), node(1, held(1, 40))), from_peers(40), id="a shared part is damaged"),
-        pytest.param(SHARED_PART_DAMAGED, from_peers(40), id="repair before the step that is whole"),
-        pytest.param(look(node(0, held(0, 40, own=False)), node(1, held(1, 40))), None, id="no node has a rank's own state"),
-        pytest.param(look(node(0, held(0, 40, shared=False)), node(1, held(1, 40, shared=False))), None, id="all replicas are damaged"),
         pytest.param(
-            look(node(0, held(0, 40, own=False), held(0, 39)), node(1, held(1, 40), held(1, 39))),
+            observe(node(0, stored_snapshot(0, 40, shared=False)), node(1, stored_snapshot(1, 40))),
+            from_peers(40),
+            id="a shared part is damaged",
+        ),
+        pytest.param(SHARED_PART_DAMAGED, from_peers(40), id="repair before the step that is whole"),
+        pytest.param(
+            observe(node(0, stored_snapshot(0, 40, own=False)), node(1, stored_snapshot(1, 40))), None, id="no node has a rank's own state"
+        ),
+        pytest.param(
+            observe(node(0, stored_snapshot(0, 40, shared=False)), node(1, stored_snapshot(1, 40, shared=False))),
+            None,
+            id="all replicas are damaged",
+        ),
+        pytest.param(
+            observe(
+                node(0, stored_snapshot(0, 40, own=False), stored_snapshot(0, 39)), node(1, stored_snapshot(1, 40), stored_snapshot(1, 39))
+            ),
             from_memory(39),
             id="the step before is whole",
         ),
         pytest.param(NODE_1_WIPED, from_peers(20), id="a node lost its memory"),
-        pytest.param(look(node(0, kept=(20, 40), copies=((1, 20),)), node(1, kept=(20,))), from_peers(20), id="only copies"),
-        pytest.param(look(node(0, held(0, 40), kept=(40,)), node(1, held(1, 39))), None, id="no neighbor has it"),
+        pytest.param(observe(node(0, kept=(20, 40), copies=((1, 20),)), node(1, kept=(20,))), from_peers(20), id="only copies"),
+        pytest.param(observe(node(0, stored_snapshot(0, 40), kept=(40,)), node(1, stored_snapshot(1, 39))), None, id="no neighbor has it"),
         pytest.param(
-            look(node(0, kept=(20,), copies=((1, 20),)), AgentObservation(1, None)), from_peers(20), id="the agent said nothing yet"
+            observe(node(0, kept=(20,), copies=((1, 20),)), AgentObservation(1, None)), from_peers(20), id="the agent said nothing yet"
         ),
         pytest.param(idle(), None, id="no memory"),
     ],
@@ -90,7 +104,7 @@ def test_a_restore_takes_the_newest_step_that_the_nodes_can_assemble(seen: Group
 
 
 def plan(*agents: AgentStatus, **changes: Any) -> dict[int, tuple[FetchPlan, ...]]:
-    seen = look(*(replace(a, peer_address=port(a.index), fetch=a.fetch or FetchStatus()) for a in agents))
+    seen = observe(*(replace(a, peer_address=port(a.index), fetch=a.fetch or FetchStatus()) for a in agents))
     return plan_fetches(group(Launching(NOW - 10), given=spec(len(agents), **changes), restore=from_peers(40)), seen)
 
 
@@ -103,17 +117,17 @@ def holder(index: int, rank: int) -> SnapshotHolder:
 
 
 def test_each_node_learns_only_the_sources_of_its_own_ranks() -> None:
-    assert plan(node(0, held(0, 40), copies=((1, 40),)), node(1)) == {
+    assert plan(node(0, stored_snapshot(0, 40), copies=((1, 40),)), node(1)) == {
         0: (FetchPlan(0, (), ()),),
         1: (FetchPlan(1, (holder(0, 1),), (holder(0, 0),)),),
     }
-    assert list(plan(node(0, held(0, 40), fetch=FetchStatus(done=True)), node(1))) == [1]
+    assert list(plan(node(0, stored_snapshot(0, 40), fetch=FetchStatus(done=True)), node(1))) == [1]
 
 
 def test_ranks_of_the_same_local_number_stand_in_for_each_other() -> None:
     """Two nodes with two ranks each: one lost the first half of the shared arrays, the other one the second half."""
-    first = status(0, own_snapshots=(held(0, 40, shared=False), held(1, 40)))
-    second = status(1, own_snapshots=(held(2, 40), held(3, 40, shared=False)))
+    first = status(0, own_snapshots=(stored_snapshot(0, 40, shared=False), stored_snapshot(1, 40)))
+    second = status(1, own_snapshots=(stored_snapshot(2, 40), stored_snapshot(3, 40, shared=False)))
     assert plan(first, second, processes_per_node=2) == {
         0: (FetchPlan(0, (), (holder(1, 2),)), FetchPlan(1, (), ())),
         1: (FetchPlan(2, (), ()), FetchPlan(3, (), (holder(0, 1),))),
@@ -123,14 +137,14 @@ def test_ranks_of_the_same_local_number_stand_in_for_each_other() -> None:
 def test_a_resize_loses_no_old_rank_if_one_node_is_done_before_the_other_gets_its_order() -> None:
     before = group(Launching(NOW - 10), given=spec(2), restore=replace(from_peers(40), world_size=8))
     waiting = [status(index, copies=(SnapshotCopy(index, 40, True, 8),), fetch=FetchStatus()) for index in (0, 1)]
-    first = [fetch.rank for fetch in plan_fetches(before, look(*waiting))[1]]
+    first = [fetch.rank for fetch in plan_fetches(before, observe(*waiting))[1]]
     done = status(1, copies=tuple(SnapshotCopy(rank, 40, rank == 1, 8) for rank in first), fetch=FetchStatus(done=True))
-    second = [fetch.rank for fetch in plan_fetches(before, look(waiting[0], done))[0]]
+    second = [fetch.rank for fetch in plan_fetches(before, observe(waiting[0], done))[0]]
     assert sorted(first + second) == [*range(8)]
 
 
 def test_a_node_fetches_from_the_next_few_nodes_with_a_valid_snapshot() -> None:
-    fetches = plan(*(status(i, own_snapshots=(held(i, 40, shared=i not in (61, 62)),)) for i in range(64)))
+    fetches = plan(*(status(i, own_snapshots=(stored_snapshot(i, 40, shared=i not in (61, 62)),)) for i in range(64)))
     assert [[h.node for h in fetches[index][0].shared] for index in (61, 62)] == [[63, *range(SOURCES - 1)]] * 2
 
 
@@ -179,15 +193,15 @@ def test_a_node_fetches_from_the_next_few_nodes_with_a_valid_snapshot() -> None:
             id="storage may be newer",
         ),
         pytest.param(
-            look(*(a.status for a in NODE_1_WIPED.agents if a.status), catalog=(found(30), found(20))),
+            observe(*(a.status for a in NODE_1_WIPED.agents if a.status), catalog=(catalog_entry(30), catalog_entry(20))),
             {"checkpoints": (committed(30),)},
             Restoring,
-            (StageCheckpoint(found(30).url),),
+            (StageCheckpoint(catalog_entry(30).url),),
             "ReadingCheckpoint",
             id="storage is newer",
         ),
         pytest.param(
-            look(*(a.status for a in NODE_1_WIPED.agents if a.status), catalog=(found(30, "torn"), found(10))),
+            observe(*(a.status for a in NODE_1_WIPED.agents if a.status), catalog=(catalog_entry(30, "torn"), catalog_entry(10))),
             {"checkpoints": (committed(30),)},
             Launching,
             (LaunchGeneration(4, from_peers(20), 41),),
@@ -195,10 +209,10 @@ def test_a_node_fetches_from_the_next_few_nodes_with_a_valid_snapshot() -> None:
             id="the newer one in storage is torn",
         ),
         pytest.param(
-            look(*(a.status for a in NODE_1_WIPED.agents if a.status), catalog=(found(10),)),
+            observe(*(a.status for a in NODE_1_WIPED.agents if a.status), catalog=(catalog_entry(10),)),
             {"unfetchable_steps": (20,)},
             Restoring,
-            (StageCheckpoint(found(10).url),),
+            (StageCheckpoint(catalog_entry(10).url),),
             "ReadingCheckpoint",
             id="the fetch failed, an older one from storage",
         ),
@@ -207,7 +221,7 @@ def test_a_node_fetches_from_the_next_few_nodes_with_a_valid_snapshot() -> None:
 def test_the_freshest_state_is_taken(
     seen: GroupObservation, changes: dict[str, Any], state: type[State], actions: Any, reason: str
 ) -> None:
-    assert short(decide_group(group(Restoring(NOW - 10), **changes), seen, NOW)) == (state, actions, reason)
+    assert state_actions_reason(decide_group(group(Restoring(NOW - 10), **changes), seen, NOW)) == (state, actions, reason)
 
 
 @pytest.mark.parametrize(
@@ -220,7 +234,7 @@ def test_the_freshest_state_is_taken(
 )
 def test_an_event_names_the_ranks_whose_state_is_gone(steps: tuple[tuple[int, ...], ...], text: str | None) -> None:
     before = group(Restoring(NOW - 10), given=spec(5), incarnations={index: f"i{index}" for index in range(5)})
-    events = decide_group(before, with_memory(*steps, catalog=()), NOW).group.event_log.events
+    events = decide_group(before, observe_snapshots(*steps, catalog=()), NOW).group.event_log.events
     assert [e.message.partition(". ")[0] for e in events if e.reason == "StateUnusable"] == ([text] if text else [])
 
 
@@ -228,12 +242,12 @@ def test_an_event_names_the_ranks_whose_state_is_gone(steps: tuple[tuple[int, ..
     ("seen", "state", "actions"),
     [
         (
-            with_memory((20,), (20,), catalog_problem="EIO"),
+            observe_snapshots((20,), (20,), catalog_problem="EIO"),
             Launching,
             (LaunchGeneration(4, RestoreOrder(Source.MEMORY, 20), 41),),
         ),
         (
-            look(*(a.status for a in NODE_1_WIPED.agents if a.status), catalog_problem="EIO"),
+            observe(*(a.status for a in NODE_1_WIPED.agents if a.status), catalog_problem="EIO"),
             Launching,
             (LaunchGeneration(4, from_peers(20), 41),),
         ),
@@ -242,9 +256,9 @@ def test_an_event_names_the_ranks_whose_state_is_gone(steps: tuple[tuple[int, ..
 def test_an_older_state_in_memory_is_taken_where_storage_stays_away(seen: GroupObservation, state: type[State], actions: Any) -> None:
     newer = (committed(30),)
     soon = decide_group(group(Restoring(NOW - STORAGE_S + 1), checkpoints=newer), seen, NOW)
-    assert short(soon) == (Restoring, (ReadCatalog(NOW - STORAGE_S + 1),), "ReadingCatalog")
+    assert state_actions_reason(soon) == (Restoring, (ReadCatalog(NOW - STORAGE_S + 1),), "ReadingCatalog")
     late = decide_group(group(Restoring(NOW - STORAGE_S - 1), checkpoints=newer), seen, NOW)
-    assert short(late)[:2] == (state, actions)
+    assert state_actions_reason(late)[:2] == (state, actions)
     assert event_reasons(late) == ["StorageUnavailable"]
     stuck = decide_group(group(Restoring(NOW - 601, STORAGE_30), checkpoints=newer), seen, NOW)
-    assert short(stuck)[:2] == (state, actions)
+    assert state_actions_reason(stuck)[:2] == (state, actions)

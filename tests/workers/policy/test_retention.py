@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from tests.workers.make import GENERATION, NOW, STORAGE_30, TRAINS, committed, found, idle
+from tests.workers.make import GENERATION, NOW, STORAGE_30, TRAINS, catalog_entry, committed, idle
 from workers.contract.agent_messages import CatalogEntry
 from workers.policy.checkpointing import apply_task_results, plan_pruning, plan_read_back
 from workers.policy.integrity.rollback import abandon_states, keep_good_checkpoint
@@ -20,7 +20,7 @@ def steps_kept_after(count: int, group: Group = TRAINS, ruined_from: int = 10**9
     """Return the steps in storage after ``count`` checkpoints of a job with ``keep_last: 3``."""
     stored: list[CatalogEntry] = []
     for step in range(1, count + 1):
-        stored.insert(0, replace(found(step), ruined=step >= ruined_from))
+        stored.insert(0, replace(catalog_entry(step), ruined=step >= ruined_from))
         gone = plan_pruning(group, stored[0].url, stored)
         stored = [c for c in stored if c.url not in gone]
     return [c.step for c in stored]
@@ -37,19 +37,24 @@ def test_the_checkpoint_before_the_newest_alarm_counts_toward_keep_last() -> Non
 
 
 def test_checkpoints_newer_than_the_verified_one_stay() -> None:
-    stored = [found(step) for step in range(7, 0, -1)]
-    assert plan_pruning(TRAINS, found(5).url, stored) == (found(1).url, found(2).url)
+    stored = [catalog_entry(step) for step in range(7, 0, -1)]
+    assert plan_pruning(TRAINS, catalog_entry(5).url, stored) == (catalog_entry(1).url, catalog_entry(2).url)
 
 
 def test_a_damaged_checkpoint_does_not_count_toward_keep_last() -> None:
-    group = TRAINS.with_check_result(NOW, found(4).url, "wrong checksum")
-    stored = [found(step) for step in range(5, 0, -1)]
-    assert plan_pruning(group, found(5).url, stored) == (found(1).url, found(4).url)
+    group = TRAINS.with_check_result(NOW, catalog_entry(4).url, "wrong checksum")
+    stored = [catalog_entry(step) for step in range(5, 0, -1)]
+    assert plan_pruning(group, catalog_entry(5).url, stored) == (catalog_entry(1).url, catalog_entry(4).url)
 
 
-@pytest.mark.parametrize(("verified", "gone"), [(40, ()), (20, (found(40).url,))])
+@pytest.mark.parametrize(("verified", "gone"), [(40, ()), (20, (catalog_entry(40).url,))])
 def test_abandoned_checkpoints_go_once_a_good_one_is_verified(verified: int, gone: tuple[str, ...]) -> None:
-    assert plan_pruning(abandon_states(TRAINS, FailureCause.NON_FINITE, 30, 31), found(verified).url, [found(40), found(20)]) == gone
+    assert (
+        plan_pruning(
+            abandon_states(TRAINS, FailureCause.NON_FINITE, 30, 31), catalog_entry(verified).url, [catalog_entry(40), catalog_entry(20)]
+        )
+        == gone
+    )
 
 
 def test_the_checkpoint_that_is_being_restored_stays() -> None:

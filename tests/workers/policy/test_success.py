@@ -9,15 +9,15 @@ import pytest
 
 from keepstep.protocol.report import RankPhase, Source
 from tests.workers.make import (
-    END,
+    END_REQUEST,
     NOW,
     ended,
     event_reasons,
     group,
     idle,
-    look,
+    observe,
+    observe_ranks,
     rank,
-    ranks_seen,
     reason_of,
     recovery,
     silent,
@@ -58,7 +58,7 @@ def test_success_may_ask_for_more_than_exit_codes(
     success_criteria: dict[str, Any], steps: tuple[int, int], missing: Any, reason: str, message_part: str
 ) -> None:
     by_node = missing or (None, None)
-    seen = look(*(status(n, replace(EXITED_RANKS[n], step=steps[n]), missing_files=by_node[n]) for n in (0, 1)))
+    seen = observe(*(status(n, replace(EXITED_RANKS[n], step=steps[n]), missing_files=by_node[n]) for n in (0, 1)))
     decision = decide_group(replace(TRAINS, spec=spec(**success_criteria)), seen, NOW)
     assert reason_of(decision) == reason
     if reason == "Incomplete":
@@ -69,7 +69,7 @@ def test_success_may_ask_for_more_than_exit_codes(
 
 def test_a_resumed_rank_that_had_nothing_left_to_do_is_complete() -> None:
     before = replace(TRAINS, spec=spec(steps=40))
-    seen = ranks_seen(*(replace(r, step=None, restored=40) for r in EXITED_RANKS))
+    seen = observe_ranks(*(replace(r, step=None, restored=40) for r in EXITED_RANKS))
     assert reason_of(decide_group(before, seen, NOW)) == "Completed"
 
 
@@ -91,9 +91,9 @@ NAN = rank(1, nonfinite=(("loss", 38),), nonfinite_since=38)
 
 
 def test_a_non_finite_metric_is_reported_once_per_generation() -> None:
-    first = decide_group(TRAINS, ranks_seen(rank(0, nonfinite=(("loss", 39),)), NAN), NOW)
+    first = decide_group(TRAINS, observe_ranks(rank(0, nonfinite=(("loss", 39),)), NAN), NOW)
     assert event_reasons(first).count("NonFinite") == 1
-    again = decide_group(first.group, ranks_seen(rank(0), replace(NAN, nonfinite=(("loss", 38), ("norm", 40)))), NOW)
+    again = decide_group(first.group, observe_ranks(rank(0), replace(NAN, nonfinite=(("loss", 38), ("norm", 40)))), NOW)
     assert [e.message for e in again.group.event_log.events if e.reason == "NonFinite"] == [
         "metric loss on rank 0 became NaN or infinite at step 39",
         "metric norm on rank 1 became NaN or infinite at step 40",
@@ -104,8 +104,8 @@ def test_a_non_finite_metric_is_reported_once_per_generation() -> None:
 @pytest.mark.parametrize(
     ("seen", "reason"),
     [
-        (ranks_seen(rank(0), NAN), "non_finite"),
-        (ranks_seen(rank(0), replace(NAN, nonfinite_since=None)), "Training"),
+        (observe_ranks(rank(0), NAN), "non_finite"),
+        (observe_ranks(rank(0), replace(NAN, nonfinite_since=None)), "Training"),
     ],
 )
 def test_a_job_may_roll_back_on_metrics_that_stay_non_finite(seen: GroupObservation, reason: str) -> None:
@@ -142,8 +142,8 @@ DONE = {"phase": RankPhase.DONE}
     ],
 )
 def test_a_grace_period_without_a_save_is_reported(ranks: tuple[RankReport, ...], unsaved: str | None) -> None:
-    before = group(Terminating(NOW - 31), end_request=END, reports_steps=ranks[0].reports_steps)
-    after = decide_group(before, ranks_seen(*ranks), NOW)
+    before = group(Terminating(NOW - 31), end_request=END_REQUEST, reports_steps=ranks[0].reports_steps)
+    after = decide_group(before, observe_ranks(*ranks), NOW)
     messages = [e.message for e in after.group.event_log.events if e.reason == "Stopping" and e.rank is not None]
     assert after.group.ending.outcome == Outcome.STOPPED
     assert bool(messages) is (unsaved is not None)
@@ -152,14 +152,14 @@ def test_a_grace_period_without_a_save_is_reported(ranks: tuple[RankReport, ...]
 
 
 def test_a_grace_period_without_a_save_names_the_checkpoint_of_an_earlier_attempt() -> None:
-    before = group(Terminating(NOW - 31), end_request=END, given=spec(committed_step=30))
-    after = decide_group(before, ranks_seen(rank(0), rank(1)), NOW).group
+    before = group(Terminating(NOW - 31), end_request=END_REQUEST, given=spec(committed_step=30))
+    after = decide_group(before, observe_ranks(rank(0), rank(1)), NOW).group
     assert after.event_log.events[-1].message.endswith("the newest checkpoint has step 30")
 
 
 def test_a_script_without_steps_is_relaunched_not_recovered() -> None:
     before = group(Training(NOW - 10), reports_steps=False, recovery=recovery(last_step=None))
-    after = decide_group(before, ranks_seen(silent(0, started_at=NOW - 0.5), silent(1, started_at=NOW - 0.5)), NOW)
+    after = decide_group(before, observe_ranks(silent(0, started_at=NOW - 0.5), silent(1, started_at=NOW - 0.5)), NOW)
     (event,) = [e for e in after.group.event_log.events if e.reason == "Recovered"]
     assert event.message == "Restarted after 500 ms."
 

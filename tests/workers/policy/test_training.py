@@ -10,11 +10,11 @@ import pytest
 from keepstep.protocol.reasons import EventReason
 from keepstep.protocol.report import Source
 from tests.workers.make import (
-    DIED,
-    END,
+    DEAD_AGENT,
+    END_REQUEST,
     GENERATION,
     KILLED,
-    LEFT,
+    LOST_AGENT,
     NOW,
     RAISED,
     STARTS,
@@ -24,9 +24,9 @@ from tests.workers.make import (
     change_group,
     ended,
     event_reasons,
-    look,
+    observe,
+    observe_ranks,
     rank,
-    ranks_seen,
     recovery,
     silent,
     spec,
@@ -45,22 +45,22 @@ from workers.policy.recovery.rank_watch import REAL_CAUSE_S
 
 
 def observe_silent_agent(seconds: float, **changes: Any) -> GroupObservation:
-    return look(status(0, rank(0)), AgentObservation(1, status(1, rank(1)), NOW - seconds, **changes))
+    return observe(status(0, rank(0)), AgentObservation(1, status(1, rank(1)), NOW - seconds, **changes))
 
 
 @pytest.mark.parametrize(
     ("seen", "state", "actions", "reason"),
     [
-        pytest.param(ranks_seen(rank(0), rank(1)), Training, (), "Training", id="all run"),
-        pytest.param(ranks_seen(ended(0), rank(1)), Training, (), "Training", id="one ended with 0, the other runs"),
-        pytest.param(ranks_seen(ended(0), ended(1)), Stopping, STOP, "Completed", id="all ended with 0"),
-        pytest.param(ranks_seen(rank(0), KILLED), Stopping, STOP, "signal", id="a signal"),
-        pytest.param(ranks_seen(ended(0), KILLED), Stopping, STOP, "signal", id="0 and a signal is not a success"),
-        pytest.param(ranks_seen(rank(0), RAISED), Stopping, STOP, "UserError", id="an exception of the user's code"),
-        pytest.param(ranks_seen(VICTIM, rank(1)), Training, (), "WaitingForCulprit", id="only a consequence yet"),
-        pytest.param(ranks_seen(VICTIM, KILLED), Stopping, STOP, "signal", id="consequence and cause"),
-        pytest.param(look(status(0, rank(0)), DIED), Stopping, STOP, "agent_lost", id="an agent died"),
-        pytest.param(look(status(0, rank(0)), status(1, incarnation="new")), Stopping, STOP, "agent_lost", id="an agent was replaced"),
+        pytest.param(observe_ranks(rank(0), rank(1)), Training, (), "Training", id="all run"),
+        pytest.param(observe_ranks(ended(0), rank(1)), Training, (), "Training", id="one ended with 0, the other runs"),
+        pytest.param(observe_ranks(ended(0), ended(1)), Stopping, STOP, "Completed", id="all ended with 0"),
+        pytest.param(observe_ranks(rank(0), KILLED), Stopping, STOP, "signal", id="a signal"),
+        pytest.param(observe_ranks(ended(0), KILLED), Stopping, STOP, "signal", id="0 and a signal is not a success"),
+        pytest.param(observe_ranks(rank(0), RAISED), Stopping, STOP, "UserError", id="an exception of the user's code"),
+        pytest.param(observe_ranks(VICTIM, rank(1)), Training, (), "WaitingForCulprit", id="only a consequence yet"),
+        pytest.param(observe_ranks(VICTIM, KILLED), Stopping, STOP, "signal", id="consequence and cause"),
+        pytest.param(observe(status(0, rank(0)), DEAD_AGENT), Stopping, STOP, "agent_lost", id="an agent died"),
+        pytest.param(observe(status(0, rank(0)), status(1, incarnation="new")), Stopping, STOP, "agent_lost", id="an agent was replaced"),
         pytest.param(observe_silent_agent(AGENT_LOST_S - 0.1), Training, (), "Training", id="an agent missed some beats"),
         pytest.param(
             observe_silent_agent(AGENT_LOST_S), Stopping, STOP, "agent_lost", id="an agent missed too many beats, Ray does not know why"
@@ -75,21 +75,21 @@ def observe_silent_agent(seconds: float, **changes: Any) -> GroupObservation:
         ),
         pytest.param(observe_silent_agent(0.1, node_lost=True), Stopping, STOP, "node_lost", id="its node has ended, says Ray"),
         pytest.param(
-            ranks_seen(rank(0, step_at=NOW - 11), rank(1, step_at=NOW - 11)),
+            observe_ranks(rank(0, step_at=NOW - 11), rank(1, step_at=NOW - 11)),
             Training,
             (TakeStacks(NOW),),
             "Examining",
             id="no step for long: evidence first",
         ),
         pytest.param(
-            look(AgentObservation(0, None), AgentObservation(1, None)),
+            observe(AgentObservation(0, None), AgentObservation(1, None)),
             Training,
             (),
             "Training",
             id="a new coordinator has heard nothing yet",
         ),
         pytest.param(
-            ranks_seen(rank(0, signaled_by_us=True, exit_code=1), rank(1)),
+            observe_ranks(rank(0, signaled_by_us=True, exit_code=1), rank(1)),
             Training,
             (),
             "Training",
@@ -106,16 +106,16 @@ def test_training_stops_only_for_success_or_a_failure_with_a_known_cause(
 @pytest.mark.parametrize(
     ("before", "seen", "look_again_at"),
     [
-        (TRAINS, ranks_seen(rank(0), rank(1, step_at=NOW - 1)), NOW - 0.1 + 8.05),
-        (TRAINS, ranks_seen(rank(0, step_seconds=4.0), rank(1)), NOW - 0.1 + 12.05),
-        (TRAINS.with_progress(reports_steps=False), ranks_seen(silent(0), silent(1)), None),
-        (TRAINS, ranks_seen(silent(0, started_at=NOW), silent(1)), NOW + 8.05),
-        (TRAINS, ranks_seen(VICTIM, rank(1)), NOW - 0.1 + REAL_CAUSE_S),
-        (TRAINS, ranks_seen(rank(0), KILLED), NOW + 1),
-        (TRAINS, ranks_seen(rank(0), rank(1), end_request=END), NOW + 30),
-        (STARTS, ranks_seen(rank(0, new_step_at=None), rank(1)), NOW - 0.1 + 8.05),
-        (STARTS.with_progress(reports_steps=False), ranks_seen(silent(0, started_at=NOW - 0.4), silent(1)), NOW + 0.6),
-        (STARTS.with_progress(reports_steps=False), ranks_seen(silent(0)), NOW + 60),
+        (TRAINS, observe_ranks(rank(0), rank(1, step_at=NOW - 1)), NOW - 0.1 + 8.05),
+        (TRAINS, observe_ranks(rank(0, step_seconds=4.0), rank(1)), NOW - 0.1 + 12.05),
+        (TRAINS.with_progress(reports_steps=False), observe_ranks(silent(0), silent(1)), None),
+        (TRAINS, observe_ranks(silent(0, started_at=NOW), silent(1)), NOW + 8.05),
+        (TRAINS, observe_ranks(VICTIM, rank(1)), NOW - 0.1 + REAL_CAUSE_S),
+        (TRAINS, observe_ranks(rank(0), KILLED), NOW + 1),
+        (TRAINS, observe_ranks(rank(0), rank(1), end_request=END_REQUEST), NOW + 30),
+        (STARTS, observe_ranks(rank(0, new_step_at=None), rank(1)), NOW - 0.1 + 8.05),
+        (STARTS.with_progress(reports_steps=False), observe_ranks(silent(0, started_at=NOW - 0.4), silent(1)), NOW + 0.6),
+        (STARTS.with_progress(reports_steps=False), observe_ranks(silent(0)), NOW + 60),
     ],
 )
 def test_the_next_decision_is_scheduled_for_the_nearest_deadline(
@@ -128,11 +128,11 @@ def test_the_next_decision_is_scheduled_for_the_nearest_deadline(
 @pytest.mark.parametrize(
     ("seen", "cause", "kind", "blamed_rank", "blamed_node", "action"),
     [
-        (ranks_seen(rank(0), KILLED), "signal", FailureClass.INFRASTRUCTURE, 1, "n1", "restart_in_place"),
-        (ranks_seen(VICTIM, KILLED), "signal", FailureClass.INFRASTRUCTURE, 1, "n1", "restart_in_place"),
-        (ranks_seen(rank(0), RAISED), "exception", FailureClass.USER, 1, "n1", "stop"),
-        (look(status(0, rank(0)), LEFT), "node_lost", FailureClass.INFRASTRUCTURE, None, "n1", "replace_node"),
-        (look(status(0, rank(0)), DIED), "agent_lost", FailureClass.INFRASTRUCTURE, None, "n1", "restart_in_place"),
+        (observe_ranks(rank(0), KILLED), "signal", FailureClass.INFRASTRUCTURE, 1, "n1", "restart_in_place"),
+        (observe_ranks(VICTIM, KILLED), "signal", FailureClass.INFRASTRUCTURE, 1, "n1", "restart_in_place"),
+        (observe_ranks(rank(0), RAISED), "exception", FailureClass.USER, 1, "n1", "stop"),
+        (observe(status(0, rank(0)), LOST_AGENT), "node_lost", FailureClass.INFRASTRUCTURE, None, "n1", "replace_node"),
+        (observe(status(0, rank(0)), DEAD_AGENT), "agent_lost", FailureClass.INFRASTRUCTURE, None, "n1", "restart_in_place"),
     ],
 )
 def test_an_incident_names_cause_rank_node_and_action(
@@ -148,9 +148,9 @@ def test_an_incident_names_cause_rank_node_and_action(
 
 def test_repeated_steps_are_shown_and_may_be_saved() -> None:
     again = change_group(STARTS, restore=RestoreOrder(Source.STORAGE, 20, "/c/20"), best_step=40, recovery=recovery(), started_at=NOW - 99)
-    starting = decide_group(again, ranks_seen(rank(0, step=25, new_step_at=None), rank(1, **NOT_RESTORED)), NOW).group
+    starting = decide_group(again, observe_ranks(rank(0, step=25, new_step_at=None), rank(1, **NOT_RESTORED)), NOW).group
     assert (starting.is_stepping, describe_phase(starting)[1]) == (False, "waiting for the first new step")
-    stepping = decide_group(again, ranks_seen(*(rank(n, step=25, new_step_at=None) for n in (0, 1))), NOW).group
+    stepping = decide_group(again, observe_ranks(*(rank(n, step=25, new_step_at=None) for n in (0, 1))), NOW).group
     assert (type(stepping.state), stepping.generation.has_progressed, stepping.is_stepping) == (Training, False, True)
     assert describe_phase(stepping) == (GroupPhase.RECOVERING, "repeating steps 21 to 40")
     assert not stepping.with_generation(number=GENERATION + 1).is_stepping
@@ -172,14 +172,14 @@ NOT_RESTORED = {"restored_at": None, "step": None, "step_at": None, "new_step_at
     ],
 )
 def test_a_staged_checkpoint_stays_until_all_ranks_have_restored(ranks: tuple[RankReport, ...], freed: bool) -> None:
-    seen = look(*(status(r.node_index, r, staged=STAGED) for r in ranks))
+    seen = observe(*(status(r.node_index, r, staged=STAGED) for r in ranks))
     for before in (TRAINS, STARTS):
         assert (UnstageCheckpoints() in decide_group(before, seen, NOW).actions) is freed
 
 
 def test_a_later_attempt_expects_steps_where_an_earlier_one_reported_them() -> None:
     """A script that needs long before keepstep.start() has not trained yet, and one that hangs there is found."""
-    launched = ranks_seen(silent(0), silent(1))
+    launched = observe_ranks(silent(0), silent(1))
     for prior, training in ((40, False), (None, True)):
         before = change_group(
             new_group(spec(prior_best_step=prior), NOW),
@@ -196,12 +196,12 @@ def test_a_consequence_is_not_judged_before_the_other_node_has_answered() -> Non
     """If a node loses power, its neighbors fail first. Ray reports the node only then."""
     failed_at = NOW - 0.1
     quiet = AgentObservation(1, status(1, rank(1)), heard_at=failed_at - 0.2)
-    seen = look(status(0, VICTIM), quiet)
+    seen = observe(status(0, VICTIM), quiet)
     waits = decide_group(TRAINS, seen, failed_at + REAL_CAUSE_S + 0.2)
     assert (waits.reason, waits.look_again_at) == ("WaitingForCulprit", pytest.approx(failed_at + AGENT_LOST_S))
-    answered = look(status(0, VICTIM), replace(quiet, heard_at=failed_at + 0.1))
+    answered = observe(status(0, VICTIM), replace(quiet, heard_at=failed_at + 0.1))
     assert decide_group(TRAINS, answered, failed_at + REAL_CAUSE_S + 0.2).group.history.incidents[-1].cause == "exception"
-    lost = look(status(0, VICTIM), replace(quiet, node_lost=True))
+    lost = observe(status(0, VICTIM), replace(quiet, node_lost=True))
     assert decide_group(TRAINS, lost, failed_at + REAL_CAUSE_S + 0.2).group.history.incidents[-1].cause == "node_lost"
     assert decide_group(TRAINS, seen, failed_at + AGENT_LOST_S).group.history.incidents[-1].cause == "exception"
 
@@ -211,18 +211,18 @@ def test_first_new_step_ends_the_recovery() -> None:
     open_one = recovery(restored_from=Source.MEMORY, lost_steps=0)
     older = replace(open_one.incident, generation=GENERATION - 2)
     before = change_group(STARTS, started_at=NOW - 99, recovery=open_one, incidents=(older, open_one.incident))
-    decision = decide_group(before, ranks_seen(*ranks), NOW)
+    decision = decide_group(before, observe_ranks(*ranks), NOW)
     assert [i.generation for i in decision.group.history.incidents] == [GENERATION - 2, GENERATION - 1]
     assert (decision.reason, decision.group.recovery, event_reasons(decision)) == ("Training", None, ["Recovered"])
     assert decision.group.history.incidents[-1].recovery_seconds == pytest.approx(0.5)
     assert decision.group.event_log.events[-1].message.endswith("after 500 ms. Repeated 0 steps.")
-    warned = decide_group(before.with_event(NOW - 9, EventReason.STATE_NOT_SAVED, "an average"), ranks_seen(*ranks), NOW)
+    warned = decide_group(before.with_event(NOW - 9, EventReason.STATE_NOT_SAVED, "an average"), observe_ranks(*ranks), NOW)
     assert warned.group.event_log.events[-1].message.endswith("The resume may be wrong: see StateNotSaved.")
 
 
 def test_a_finished_job_that_reported_no_step_has_still_run() -> None:
     before = STARTS.with_progress(reports_steps=False, best_step=None)
     ranks = [replace(silent(n), exit_code=0, ended_at=NOW) for n in (0, 1)]
-    decision = decide_group(before, ranks_seen(*ranks), NOW)
+    decision = decide_group(before, observe_ranks(*ranks), NOW)
     assert summarize(decision) == (Stopping, STOP, "Completed")
     assert decision.group.started_at == NOW

@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 
-from tests.workers.local_agents import led, led_spec
-from tests.workers.make import GENERATION, NOTHING, NOW, group, look, outcome_of, recovery, spec, status
+from tests.workers.local_agents import led, local_spec
+from tests.workers.make import GENERATION, NO_RESTORE, NOW, group, observe, outcome_of, recovery, spec, status
 from workers.agent import node_setup
 from workers.contract.messages import FailureClass, Outcome
 from workers.policy.machine import decide_group
@@ -63,7 +63,7 @@ def test_a_failed_start_blames_the_code_one_node_or_no_node(
 ) -> None:
     """At the first start, and in the middle of a recovery: the next placement takes the blamed node last."""
     before = group(Gathering(NOW - waited, Need.LAUNCHERS), recovery=began_with, given=spec(nodes=len(nodes)))
-    after = decide_group(before, look(*nodes), NOW).group
+    after = decide_group(before, observe(*nodes), NOW).group
     assert (outcome_of(after), after.ending.reason if after.ending else "") == (outcome, reason)
     if outcome is not None:
         (incident,) = after.history.incidents
@@ -74,14 +74,14 @@ def test_a_failed_start_blames_the_code_one_node_or_no_node(
 
 def test_a_node_that_refuses_a_launch_is_blamed_once_the_others_have_stopped() -> None:
     refuses = status(1, ready=False, problem="GPU 1 is occupied", problem_kind=NODE, generation=GENERATION - 1, stopped=True)
-    stopping = decide_group(group(Launching(NOW - 10), restore=NOTHING), look(status(0), refuses), NOW).group
-    after = decide_group(stopping, look(status(0, stopped=True), refuses), NOW + 100).group
+    stopping = decide_group(group(Launching(NOW - 10), restore=NO_RESTORE), observe(status(0), refuses), NOW).group
+    after = decide_group(stopping, observe(status(0, stopped=True), refuses), NOW + 100).group
     assert (after.ending.outcome, after.ending.reason) == (Outcome.LOST, "CannotStart")
     assert [(one.kind, one.cause, one.blamed_node) for one in after.history.incidents] == [(NODE, "cannot_start", "n1")]
 
 
 def test_a_failed_first_start_is_charged_to_the_infrastructure_budget() -> None:
-    after = decide_group(group(Gathering(NOW - 1, Need.LAUNCHERS)), look(status(0), unready(1, NODE)), NOW).group
+    after = decide_group(group(Gathering(NOW - 1, Need.LAUNCHERS)), observe(status(0), unready(1, NODE)), NOW).group
     assert [(f.kind, f.cause) for f in after.history.failures] == [(NODE, "cannot_start")]
     assert after.ending.message == 'node n1 cannot start the command: "no"'
 
@@ -108,8 +108,8 @@ def test_a_working_directory_that_cannot_be_made_is_tried_again(
     monkeypatch.setattr(node_setup, "prepare_working_dir", fails_at_first)
 
     async def run() -> None:
-        async with led(led_spec(tmp_path / "storage")) as one:
-            await one.until(lambda: one.agents[0].status().ready or one.agents[0].status().problem, look=False)
+        async with led(local_spec(tmp_path / "storage")) as one:
+            await one.until(lambda: one.agents[0].status().ready or one.agents[0].status().problem, checkpointing=False)
             reported = one.agents[0].status()
             assert (reported.ready, reported.problem_kind if reported.problem else None) == (kind is None, kind)
 
@@ -132,4 +132,4 @@ def test_refused_storage_fails_only_a_new_job_whose_own_storage_refuses_all_node
     nodes = [replace(unready(index, NODE), storage_refused=True) if index < refusing else status(index) for index in range(2)]
     given = replace(spec(nodes=2), **{"names_storage": True, "first_generation": 0} | facts)
     before = replace(group(Gathering(NOW - 1, Need.LAUNCHERS), given=given), started_at=started_at)
-    assert decide_group(before, look(*nodes), NOW).group.ending.outcome is outcome
+    assert decide_group(before, observe(*nodes), NOW).group.ending.outcome is outcome

@@ -22,7 +22,7 @@ import pytest
 
 from keepstep.system.process_tree import read_process_state
 from tests.users import NOBODY, needs_root
-from tests.workers.local_agents import led, led_spec
+from tests.workers.local_agents import led, local_spec
 from tests.workers.local_group import coordinated
 from tests.workers.preparation.images import PREFIX, Podman, pack_python, serving_registry
 from tests.workers.preparation.index import serving_index
@@ -98,7 +98,7 @@ def node(podman: Podman, tmp_path: Path) -> Iterator[Node]:
 
 
 def in_image(folder: Path, image: str = IMAGE) -> GroupSpec:
-    return led_spec(folder / "job", runtime=RuntimeSpec(image=image, packages=("tool",)), env={"OF_ALL": "job:$OF_ALL${NODE_FOLDER:-}"})
+    return local_spec(folder / "job", runtime=RuntimeSpec(image=image, packages=("tool",)), env={"OF_ALL": "job:$OF_ALL${NODE_FOLDER:-}"})
 
 
 def read_rank_facts(folder: Path) -> list:
@@ -155,7 +155,7 @@ def test_secrets_stay_out_of_command_lines_and_exec_runs_in_the_image(podman: Po
     secret = f"secret-{time.time_ns()}"
 
     async def run() -> None:
-        given = led_spec(tmp_path / "job", runtime=in_image(tmp_path).runtime, env={"OF_ALL": f"{secret}-variable"})
+        given = local_spec(tmp_path / "job", runtime=in_image(tmp_path).runtime, env={"OF_ALL": f"{secret}-variable"})
         async with led(given, SCRIPT, Secrets({"TOKEN": secret})) as group:
             await group.launch()
             await group.until(group.steps)

@@ -18,7 +18,7 @@ import xxhash
 from fsspec.implementations.memory import MemoryFileSystem
 
 from tests.keepstep.snapshot.object_store import s3_url  # noqa: F401
-from tests.workers.local_agents import led, led_spec
+from tests.workers.local_agents import led, local_spec
 from tests.workers.preparation.nodes import Node, job
 from workers.contract.group_spec import GroupSpec, InputSpec
 from workers.contract.messages import FailureClass
@@ -228,13 +228,13 @@ def test_an_agent_reports_changed_data(tmp_path: Path) -> None:
 
     async def status(given: GroupSpec) -> Any:
         async with led(given) as group:
-            await group.until(lambda: group.agents[0].parts.launcher.ready or group.agents[0].parts.setup.problem, look=False)
+            await group.until(lambda: group.agents[0].parts.launcher.ready or group.agents[0].parts.setup.problem, checkpointing=False)
             return group.agents[0].status()
 
-    assert asyncio.run(status(led_spec(tmp_path / "job", **fields))).ready
+    assert asyncio.run(status(local_spec(tmp_path / "job", **fields))).ready
     assert (tmp_path / "job/work/inputs/data/a.txt").read_bytes() == b"first"
     (tmp_path / "data/empty").unlink()
-    refused = asyncio.run(status(led_spec(tmp_path / "job", **fields)))
+    refused = asyncio.run(status(local_spec(tmp_path / "job", **fields)))
     assert (refused.problem_kind, refused.input_changed, "'empty' is gone" in refused.problem) == (FailureClass.USER, True, True)
-    retry = asyncio.run(status(led_spec(tmp_path / "retry", parent_url=str(tmp_path / "job"), **fields)))
+    retry = asyncio.run(status(local_spec(tmp_path / "retry", parent_url=str(tmp_path / "job"), **fields)))
     assert [reason for _, reason, text in retry.notes if "'empty' is gone" in text] == ["Notice"]

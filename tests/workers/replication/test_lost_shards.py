@@ -17,7 +17,7 @@ from keepstep.protocol.reasons import EventReason
 from keepstep.protocol.report import Source
 from keepstep.snapshot.checkpoint_format import rank_file
 from keepstep.snapshot.slots import iter_headers
-from tests.workers.local_agents import led_spec
+from tests.workers.local_agents import local_spec
 from tests.workers.replication.ports import flip
 from workers.agent.actor import Agent
 from workers.checkpoint.catalog import verify_checkpoint
@@ -134,7 +134,7 @@ def run_after_two_steps(
 
     async def main() -> None:
         torch = {"framework": "pytorch", "strategy": "ddp", "env": {"ROWS": str(5000 * nodes)}} if script is FULLY_SHARD else {}
-        spec = led_spec(folder, nodes, verification="skip", **torch | limits)
+        spec = local_spec(folder, nodes, verification="skip", **torch | limits)
         (until := folder / "work" / "until").parent.mkdir()
         until.touch()
         async with coordinated(spec, patch, script) as group:

@@ -27,7 +27,7 @@ from keepstep.state.tree import StateUnavailable
 from tests.keepstep.conftest import shm as shm  # a fixture
 from tests.keepstep.local_runs import store_checkpoint
 from tests.keepstep.peer_nodes import PER_NODE, Node, connected, recover
-from tests.workers.local_agents import led, led_spec
+from tests.workers.local_agents import led, local_spec
 from tests.workers.make import NOW, group, spec
 from workers.checkpoint.catalog import stage_checkpoint
 from workers.checkpoint.writer import commit_checkpoint, write_share
@@ -162,11 +162,11 @@ def test_real_agents_resume_a_checkpoint_of_three_ranks_with_two(shm: Path, tmp_
     url = store_checkpoint(shm, tmp_path / "old", 5, 3)
 
     async def run() -> list[int | None]:
-        async with led(led_spec(tmp_path / "job", nodes=2), RESUMES) as job:
-            await job.until(lambda: all(agent.parts.launcher.ready for agent in job.agents), within=120, look=False)
+        async with led(local_spec(tmp_path / "job", nodes=2), RESUMES) as job:
+            await job.until(lambda: all(agent.parts.launcher.ready for agent in job.agents), within=120, checkpointing=False)
             await job.call(StageCheckpoint(url))
             await job.launch(RestoreOrder(Source.STORAGE, 5, url, world_size=3))
-            await job.until(lambda: all(r.ended_at for agent in job.agents for r in agent.ranks.reports()), within=120, look=False)
+            await job.until(lambda: all(r.ended_at for agent in job.agents for r in agent.ranks.reports()), within=120, checkpointing=False)
             return [r.exit_code for agent in job.agents for r in agent.ranks.reports()]
 
     assert asyncio.run(run()) == [0, 0]

@@ -19,7 +19,7 @@ from keepstep.snapshot.slots import SectionKind, list_snapshots
 from keepstep.state.tree import StateError
 from keepstep.system import resource_limits
 from tests.keepstep.local_runs import flip_in_slot
-from tests.workers.local_agents import Led, led, led_spec
+from tests.workers.local_agents import LocalAgents, led, local_spec
 from workers.contract.agent_messages import RestoreOrder
 from workers.contract.messages import FailureClass, SafeSteps
 from workers.replication import round_rules, rounds
@@ -47,7 +47,7 @@ SMALL, LARGE = 100, 600_000
 
 
 class Job:
-    def __init__(self, group: Led, gate: Path) -> None:
+    def __init__(self, group: LocalAgents, gate: Path) -> None:
         self.group, self.agents, self._gate, self.step = group, group.agents, gate, 0
 
     async def train(self, steps: int = 1) -> None:
@@ -56,7 +56,7 @@ class Job:
         await self.until(lambda: self.group.steps() == self.step)
 
     async def until(self, holds: Callable[[], object]) -> None:
-        await self.group.until(holds, look=False)
+        await self.group.until(holds, checkpointing=False)
 
     async def wait_for_safe_steps(self, in_memory: int, on_peers: int) -> None:
         await self.until(lambda: {agent.status().ranks[0].safe for agent in self.agents} == {SafeSteps(self.step, in_memory, on_peers)})
@@ -81,7 +81,7 @@ class Job:
 
 def run(tmp_path: Path, sizes: list[int], test: Callable[[Job], Awaitable[None]]) -> None:
     async def main() -> None:
-        async with led(led_spec(tmp_path, nodes=len(sizes)), SCRIPT.format(sizes=sizes, gate=tmp_path)) as group:
+        async with led(local_spec(tmp_path, nodes=len(sizes)), SCRIPT.format(sizes=sizes, gate=tmp_path)) as group:
             await group.launch()
             await test(Job(group, tmp_path))
 
@@ -212,7 +212,7 @@ def test_parity_travels_over_the_interface_that_the_node_names(tmp_path: Path, m
 
 async def test_a_node_without_the_named_interface_starts_no_launcher(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(STATE_INTERFACE, "missing0")
-    async with led(led_spec(tmp_path)) as group:
+    async with led(local_spec(tmp_path)) as group:
         (agent,) = group.agents
         await agent.parts.setup.run()
         assert not agent.parts.launcher.is_alive

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from tests.workers.local_agents import led_spec
+from tests.workers.local_agents import local_spec
 from tests.workers.local_group import coordinated
 from workers.contract.messages import FailureClass
 from workers.policy.model.states import Ended
@@ -18,7 +18,7 @@ def run_job(home: Path, script: str, **changes: Any) -> tuple[list[str], list[Fa
     """Run a job to its end. Return the lines of its file "results", the classes of its incidents, and its logs."""
 
     async def case(patch: pytest.MonkeyPatch) -> list[FailureClass]:
-        async with coordinated(led_spec(home, **changes), patch, script) as group:
+        async with coordinated(local_spec(home, **changes), patch, script) as group:
             await group.until(lambda: isinstance(group.coordinator.group.state, Ended), within=400)
             return [incident.kind for incident in group.coordinator.group.history.incidents]
 

@@ -19,7 +19,7 @@ import pytest
 from keepstep.common.secrets import EchoStreamMasker, SecretMask
 from keepstep.common.tunnel import Tunnel
 from keepstep.system.process_tree import read_process_state
-from tests.workers.local_agents import SCRIPT, Led, led, led_spec
+from tests.workers.local_agents import SCRIPT, LocalAgents, led, local_spec
 from workers.agent.actor import Agent
 from workers.agent.ranks import execs
 from workers.contract.orders import (
@@ -66,22 +66,22 @@ class Command:
         return [int(pid) for pid in self.stdout.partition(b".")[0].split()]
 
 
-def beside_ranks(folder: Path, check: Callable[[Led, Agent], Awaitable[None]], script: str = SCRIPT) -> None:
+def beside_ranks(folder: Path, check: Callable[[LocalAgents, Agent], Awaitable[None]], script: str = SCRIPT) -> None:
     async def run() -> None:
-        async with led(led_spec(folder, processes_per_node=2, env={"LR": "0.10"}), script, Secrets({"KEY": SECRET})) as group:
+        async with led(local_spec(folder, processes_per_node=2, env={"LR": "0.10"}), script, Secrets({"KEY": SECRET})) as group:
             await group.launch()
-            await group.until(group.steps, look=False)
+            await group.until(group.steps, checkpointing=False)
             await asyncio.wait_for(check(group, group.agents[0]), 60)
 
     asyncio.run(run())
 
 
-async def wait_until_ended(group: Led, pids: list[int]) -> None:
-    await group.until(lambda: all(read_process_state(pid) in (None, "Z") for pid in pids), look=False)
+async def wait_until_ended(group: LocalAgents, pids: list[int]) -> None:
+    await group.until(lambda: all(read_process_state(pid) in (None, "Z") for pid in pids), checkpointing=False)
 
 
 def test_a_command_gets_the_rank_s_environment_but_not_its_state(tmp_path: Path) -> None:
-    async def check(group: Led, agent: Agent) -> None:
+    async def check(group: LocalAgents, agent: Agent) -> None:
         agent.parts.launcher.runtime = replace(agent.parts.launcher.runtime, prefix=(str(shutil.which("env")), "PREFIX=used"))
         shown = Command(agent, "sh", "-c", f"echo $RANK $LR $PREFIX $PWD $KEY ${{MASTER_PORT-none}}; echo {SECRET} >&2; exit 7")
         assert (await shown.read(), shown.stderr) == (7, b"***\n")
@@ -97,13 +97,13 @@ def test_a_command_gets_the_rank_s_environment_but_not_its_state(tmp_path: Path)
         missing = Command(agent, "no-such-program")
         assert (await missing.read(), b"cannot run 'no-such-program'" in missing.stderr) == (127, True)
         steps = group.steps()
-        await group.until(lambda: group.steps() > steps, look=False)
+        await group.until(lambda: group.steps() > steps, checkpointing=False)
 
     beside_ranks(tmp_path, check)
 
 
 def test_a_shell_has_a_terminal(tmp_path: Path) -> None:
-    async def check(_: Led, agent: Agent) -> None:
+    async def check(_: LocalAgents, agent: Agent) -> None:
         shell = Command(agent, terminal=Terminal(30, 100, "vt100"))
         await shell.write(b"echo $(stty size) $TERM $KEY\n")
         await shell.read(until=b"30 100 vt100 ***")
@@ -118,12 +118,12 @@ def test_a_shell_has_a_terminal(tmp_path: Path) -> None:
 
 
 def test_nothing_outlives_a_command_its_client_or_the_job(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    async def check(group: Led, agent: Agent) -> None:
+    async def check(group: LocalAgents, agent: Agent) -> None:
         never_read = Command(agent, "touch", "ran")
         exits, interrupted, left, silent, last = (Command(agent, "sh", "-c", DAEMON + end) for end in ("", *["exec sleep 600"] * 4))
         await wait_until_ended(group, await exits.pids())
         pids = await interrupted.pids()
-        await group.until(lambda: Path(f"/proc/{pids[1]}/comm").read_text() == "sleep\n", look=False)
+        await group.until(lambda: Path(f"/proc/{pids[1]}/comm").read_text() == "sleep\n", checkpointing=False)
         await agent.write_exec(interrupted.token, ExecInput(interrupt=True))
         assert await interrupted.read() == 128 + signal.SIGINT
         await wait_until_ended(group, pids)
@@ -155,8 +155,8 @@ def test_ranks_at_the_same_place_have_equal_stacks(tmp_path: Path) -> None:
         "while", "def wait(): open(f'waits{run.rank}', 'w'); time.sleep(600)\nwhile"
     )
 
-    async def check(group: Led, agent: Agent) -> None:
-        await group.until(lambda: len(list(tmp_path.glob("work/waits*"))) == 2, look=False)
+    async def check(group: LocalAgents, agent: Agent) -> None:
+        await group.until(lambda: len(list(tmp_path.glob("work/waits*"))) == 2, checkpointing=False)
         found = await agent.apply(1, ShowStacks())
         assert found[0] == found[1]
         assert found[0].splitlines()[:3] == ["  main thread", "    wait (train.py:7)", "    <module> (train.py:11)"]
@@ -182,7 +182,7 @@ def test_a_tunnel_reaches_the_port_of_a_command_until_its_rank_leaves_the_node(t
     listens = "import socket; s = socket.create_server(('127.0.0.1', 0)); print(s.getsockname()[1], '.')"
     greets = f"{listens}\nwhile True: s.accept()[0].send(b'hello')"
 
-    async def check(group: Led, agent: Agent) -> None:
+    async def check(group: LocalAgents, agent: Agent) -> None:
         (port,) = await Command(agent, "python", "-uc", greets).pids()
         agent.parts.execs.open(ExecOrder("tunnel", 1, (), None, port=port))
         tunnel, (ours, accepted) = Tunnel(), socket.socketpair()

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from tests.orchestrator.make import spec as job_spec
-from tests.workers.local_agents import led, led_spec
+from tests.workers.local_agents import led, local_spec
 from tests.workers.make import spec
 from workers.agent.ranks.rank_environment import launcher_environment
 from workers.contract.secrets import Secrets
@@ -40,10 +40,10 @@ def test_env_cannot_widen_a_jobs_gpus(node: dict[str, str], name: str, asked: st
 async def test_secrets_cannot_widen_a_jobs_gpus(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(CUDA, "5")
     seen = tmp_path / "seen"
-    job = led_spec(tmp_path / "storage", gpus_per_node=1, command=("sh", "-c", f"echo ${CUDA} > {seen}"))
+    job = local_spec(tmp_path / "storage", gpus_per_node=1, command=("sh", "-c", f"echo ${CUDA} > {seen}"))
     async with led(job, secrets=Secrets({CUDA: "0,1,2,3"})) as one:
         await one.launch()
-        await one.until(lambda: seen.exists() and seen.read_text(), look=False)
+        await one.until(lambda: seen.exists() and seen.read_text(), checkpointing=False)
         assert seen.read_text() == "5\n"
         assert one.agents[0].parts.preparation.secrets == {CUDA: "5"}  # for builds
 

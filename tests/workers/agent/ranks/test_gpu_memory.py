@@ -14,7 +14,7 @@ import pytest
 
 from keepstep.system.accelerators import vendors
 from keepstep.system.accelerators.vendors import AMD, NVIDIA, GpuVendor
-from tests.workers.local_agents import Led, led, led_spec
+from tests.workers.local_agents import LocalAgents, led, local_spec
 from workers.agent import generations
 from workers.agent.ranks import gpu_memory
 from workers.agent.ranks.gpu_memory import gpus_of_job
@@ -51,22 +51,22 @@ def set_used_memory(gpu: Path, used_gb: int, pid: int = 0, its_gb: int = 0) -> N
     gpu.with_name("new").replace(gpu)
 
 
-def after_first_launch(gpu: Path, script: str, then: Callable[[Led], Awaitable[None]]) -> None:
+def after_first_launch(gpu: Path, script: str, then: Callable[[LocalAgents], Awaitable[None]]) -> None:
     async def run() -> None:
-        async with led(led_spec(gpu.parent / "job", gpus_per_node=1), script) as group:
+        async with led(local_spec(gpu.parent / "job", gpus_per_node=1), script) as group:
             await group.launch()
             await then(group)
 
     asyncio.run(run())
 
 
-def list_warnings(group: Led) -> list[str]:
+def list_warnings(group: LocalAgents) -> list[str]:
     return [text for _, _, text in group.agents[0].status().notes if "GPU" in text]
 
 
 @pytest.mark.slow
 def test_a_restart_waits_for_the_memory_of_ended_ranks_only(gpu: Path) -> None:
-    async def restart(group: Led) -> None:
+    async def restart(group: LocalAgents) -> None:
         (agent,) = group.agents
         assert agent.status().ranks[0].node_gpus == ("1",)
         set_used_memory(gpu, 73, DEAD_PID, 70)
@@ -85,7 +85,7 @@ def test_a_restart_waits_for_the_memory_of_ended_ranks_only(gpu: Path) -> None:
 def test_the_node_is_blamed_if_the_job_cannot_train_beside_leaked_memory(gpu: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(gpu_memory, "RELEASE_S", 0)
 
-    async def restart(group: Led) -> None:
+    async def restart(group: LocalAgents) -> None:
         (agent,) = group.agents
         set_used_memory(gpu, 73, DEAD_PID, 70)
         await group.launch()
@@ -103,11 +103,11 @@ def test_the_node_is_blamed_if_the_job_cannot_train_beside_leaked_memory(gpu: Pa
 def test_a_job_that_trains_beside_leaked_memory_waits_only_once(gpu: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(gpu_memory, "RELEASE_S", 0)
 
-    async def restart(group: Led) -> None:
+    async def restart(group: LocalAgents) -> None:
         (agent,) = group.agents
         set_used_memory(gpu, 13)
         await group.launch()
-        await group.until(lambda: group.steps() > 0, look=False)
+        await group.until(lambda: group.steps() > 0, checkpointing=False)
         await group.launch()
         assert (agent.status().generation, len(list_warnings(group))) == (2, 1)
 
@@ -119,7 +119,7 @@ def test_a_long_run_without_steps_proves_that_the_job_fits_beside_leaked_memory(
     monkeypatch.setattr(gpu_memory, "RELEASE_S", 0)
     monkeypatch.setattr(gpu_memory, "TRAINED_AFTER_S", 0)
 
-    async def restart(group: Led) -> None:
+    async def restart(group: LocalAgents) -> None:
         set_used_memory(gpu, 13)
         await group.launch()
         await group.launch()
@@ -135,7 +135,7 @@ def test_a_driver_that_hangs_does_not_keep_ranks_from_starting(gpu: Path, monkey
     gpu.unlink()
     os.mkfifo(gpu)
 
-    async def check_launched(group: Led) -> None:
+    async def check_launched(group: LocalAgents) -> None:
         assert group.agents[0].status().generation == 0
 
     after_first_launch(gpu, NO_STEP, check_launched)

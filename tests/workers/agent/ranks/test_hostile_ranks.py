@@ -9,7 +9,7 @@ import pytest
 
 from keepstep.protocol.notes import leave_note, read_notes
 from keepstep.protocol.reasons import EventReason
-from tests.workers.local_ranks import Ranked, ranked
+from tests.workers.local_ranks import LocalRanks, ranked
 
 PRELUDE = """
 import os, pathlib, time
@@ -19,8 +19,8 @@ shm = pathlib.Path("../shm")
 """
 
 
-def run_rank(home: Path, script: str) -> Ranked:
-    async def run() -> Ranked:
+def run_rank(home: Path, script: str) -> LocalRanks:
+    async def run() -> LocalRanks:
         async with ranked(home, PRELUDE + script) as node:
             await node.until(lambda: node.ranks.reports()[0].phase)
             (node.work / "watched").touch()

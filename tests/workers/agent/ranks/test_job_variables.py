@@ -12,7 +12,7 @@ import pytest
 from keepstep.cli import spec_overrides
 from keepstep.common.env_expansion import MAX_INSERTED, VariableExpansion
 from keepstep.protocol.reasons import EventReason
-from tests.workers.local_agents import SCRIPT, led, led_spec
+from tests.workers.local_agents import SCRIPT, led, local_spec
 from workers.contract.orders import ExecOrder
 from workers.contract.secrets import Secrets
 
@@ -67,9 +67,9 @@ async def test_ranks_and_commands_get_the_expanded_values(tmp_path: Path, monkey
     env = {"PATH": "$PWD/bin:$PATH", "PYTHONPATH": "$LIBRARIES/lib:$PYTHONPATH", "HIDDEN": "$RAY_HIDDEN$KEEPSTEP_SHM"}
     if per_rank:
         env |= {"PYTHONPATH": "$LIBRARIES/lib$RANK:$PYTHONPATH", "HEADER": "Bearer $KEY"}
-    async with led(led_spec(tmp_path, processes_per_node=2, env=env), RECORD + SCRIPT, Secrets({"KEY": "hunter2$PATH"})) as group:
+    async with led(local_spec(tmp_path, processes_per_node=2, env=env), RECORD + SCRIPT, Secrets({"KEY": "hunter2$PATH"})) as group:
         await group.launch()
-        await group.until(lambda: group.agents[0].ranks.all_training, look=False)
+        await group.until(lambda: group.agents[0].ranks.all_training, checkpointing=False)
         agent = group.agents[0]
         agent.parts.execs.open(ExecOrder("token", 1, ("sh", "-c", "echo ${PATH%%:*} $HEADER"), None))
         pieces = [await agent.read_exec("token", 0)]

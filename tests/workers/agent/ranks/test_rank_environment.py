@@ -14,7 +14,7 @@ import pytest
 from keepstep.protocol.rank_config import read_environment
 from keepstep.protocol.report import Source
 from keepstep.system.accelerators.vendors import listed_gpus
-from tests.workers.make import GENERATION, NOTHING, order, spec
+from tests.workers.make import GENERATION, NO_RESTORE, order, spec
 from workers.agent.ranks.rank_environment import launcher_environment, rank_environment
 from workers.contract.agent_messages import LaunchOrder, RestoreOrder
 from workers.contract.messages import Origin
@@ -40,7 +40,7 @@ TORCHRUN = {
 
 
 def rank_env(
-    index: int = 1, local_rank: int = 1, agent_store: bool = True, restore: RestoreOrder = NOTHING, **changes: Any
+    index: int = 1, local_rank: int = 1, agent_store: bool = True, restore: RestoreOrder = NO_RESTORE, **changes: Any
 ) -> dict[str, str]:
     given = spec(**{"processes_per_node": 2, **changes})
     return rank_environment(given, index, local_rank, order(restore, agent_store=agent_store), "/shm/x", "/saved", None)
@@ -141,7 +141,7 @@ def test_tensorflow_workers_get_the_addresses_of_all() -> None:
 
 @pytest.mark.parametrize(("strategy", "nodes", "gets"), [("ddp", 1, True), ("auto", 1, False), ("auto", 2, True)])
 def test_a_single_rank_gets_the_variables_of_torchrun_only_with_ddp(strategy: str, nodes: int, gets: bool) -> None:
-    order = LaunchOrder(0, NOTHING, 1, "127.0.0.1", 1, True)
+    order = LaunchOrder(0, NO_RESTORE, 1, "127.0.0.1", 1, True)
     env = rank_environment(spec(nodes, strategy=strategy), 0, 0, order, "/shm", "/saved", None)
     assert any(not name.startswith("KEEPSTEP_") for name in env) == gets
 

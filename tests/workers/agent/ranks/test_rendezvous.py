@@ -12,7 +12,7 @@ import pytest
 
 from keepstep.protocol.report import Source
 from keepstep.system.process_tree import list_descendants
-from tests.workers.local_ranks import Ranked, ranked
+from tests.workers.local_ranks import LocalRanks, ranked
 from workers.contract.agent_messages import LaunchOrder, RestoreOrder
 
 pytestmark = pytest.mark.exhaustive
@@ -24,14 +24,14 @@ def time_to_import_torch(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("workers.agent.ranks.launcher_client.OPEN_TIMEOUT_S", 120.0)
 
 
-def find_listener_pid(one: Ranked, port: int) -> int:
+def find_listener_pid(one: LocalRanks, port: int) -> int:
     """The process below the launcher that listens there."""
     assert one.launcher.pid is not None
     found = [pid for pid in list_descendants(one.launcher.pid) for each in psutil.Process(pid).net_connections() if each.laddr.port == port]
     return found[0]
 
 
-async def kill_store(one: Ranked, pid: int) -> None:
+async def kill_store(one: LocalRanks, pid: int) -> None:
     os.kill(pid, signal.SIGKILL)
     await one.until(lambda: 1 not in one.launcher.stores)
 
@@ -71,7 +71,7 @@ while True:
 """
 
 
-def steps(one: Ranked) -> int:
+def steps(one: LocalRanks) -> int:
     return one.ranks.reports()[0].step or 0
 
 

@@ -28,7 +28,7 @@ from keepstep.protocol.report import Source
 from keepstep.system import tcp_sockets
 from keepstep.system.tcp_sockets import to_endpoint, was_reset
 from tests.users import NOBODY, needs_root
-from tests.workers.local_ranks import Ranked, ranked
+from tests.workers.local_ranks import LocalRanks, ranked
 from workers.contract.agent_messages import LaunchOrder, RestoreOrder
 
 pytestmark = needs_root
@@ -184,21 +184,21 @@ print("weights", weights.item())
 """
 
 
-async def next_store(one: Ranked) -> int:
+async def next_store(one: LocalRanks) -> int:
     await one.ranks.stop(0)
     return await one.launcher.stores.open(1, "127.0.0.1")
 
 
-def restart(one: Ranked, port: int) -> None:
+def restart(one: LocalRanks, port: int) -> None:
     one.ranks.launch(LaunchOrder(1, RestoreOrder(Source.NONE, 0), 1, "127.0.0.1", port, True), None)
 
 
-def log(one: Ranked, rank: int) -> str:
+def log(one: LocalRanks, rank: int) -> str:
     path = one.logs / f"logs/a1/g1/rank-{rank}.log"
     return path.read_text() if path.exists() else ""
 
 
-def untrusted_peers(one: Ranked) -> list[str]:
+def untrusted_peers(one: LocalRanks) -> list[str]:
     return sorted(text.partition(". Find")[0] for _, reason, text in one.context.notes if reason == "StrangerConnected")
 
 
@@ -220,7 +220,7 @@ async def test_another_user_cannot_join_through_the_store_that_waits_for_the_nex
 @pytest.mark.slow
 @pytest.mark.parametrize("command", [("python", "case.py"), ("sh", "-c", "exec python case.py")], ids=["forked", "behind a shell"])
 def test_another_user_at_the_port_of_gloo_is_cut_off_before_the_script_gets_its_group(tmp_path: Path, command: tuple[str, ...]) -> None:
-    def gloo_port(one: Ranked) -> int | None:
+    def gloo_port(one: LocalRanks) -> int | None:
         found = psutil.Process(one.ranks.pids()[0]).net_connections() if 0 in one.ranks.pids() else []
         return next((each.laddr.port for each in found if each.status == psutil.CONN_LISTEN), None)
 

@@ -12,7 +12,7 @@ import pytest
 from keepstep.protocol.report import RankPhase, Source
 from keepstep.snapshot.slots import iter_headers, list_snapshots
 from tests.keepstep.peer_nodes import flip
-from tests.workers.local_agents import led, led_spec
+from tests.workers.local_agents import led, local_spec
 from workers.agent.actor import Agent
 from workers.agent.state import node_snapshots
 from workers.contract.agent_messages import FetchPlan, RestoreOrder
@@ -45,26 +45,26 @@ def snapshot_steps(agent: Agent) -> list[int]:
 
 
 async def test_ranks_wait_and_all_snapshots_stay_until_every_node_has_the_state(tmp_path: Path) -> None:
-    async with led(led_spec(tmp_path), SCRIPT) as group:
+    async with led(local_spec(tmp_path), SCRIPT) as group:
         (agent,) = group.agents
         await group.launch()
-        await group.until(lambda: snapshot_steps(agent) == [2, 3], look=False)
+        await group.until(lambda: snapshot_steps(agent) == [2, 3], checkpointing=False)
         await group.launch(RestoreOrder(Source.MEMORY, 2, pending=True))
         assert [held.verified for held in agent.status().own_snapshots] == [False, False]
         await group.call(FetchParts(1, (FetchPlan(0, (), ()),)))
-        await group.until(lambda: agent.status().fetch.done and agent.status().ranks[0].phase is RankPhase.RESTORE, look=False)
+        await group.until(lambda: agent.status().fetch.done and agent.status().ranks[0].phase is RankPhase.RESTORE, checkpointing=False)
         await group.call(AllowRestore(0))  # a late order
         await asyncio.sleep(0.2)
         assert (agent.status().ranks[0].restored_at, snapshot_steps(agent)) == (None, [2, 3])
         await group.call(AllowRestore(1))
-        await group.until(lambda: group.steps() == 4, look=False)
+        await group.until(lambda: group.steps() == 4, checkpointing=False)
         assert agent.status().ranks[0].restored == 2
 
 
 async def test_a_damaged_step_costs_more_launches_but_no_budget(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     from tests.workers.local_group import coordinated  # it imports Ray
 
-    async with coordinated(led_spec(tmp_path, verification="skip"), monkeypatch, SCRIPT) as group:
+    async with coordinated(local_spec(tmp_path, verification="skip"), monkeypatch, SCRIPT) as group:
         await group.until(lambda: group.coordinator.group.progress.best_step == 3 and snapshot_steps(group.actors[0].agent) == [2, 3])
         agent = group.actors[0].agent
         ((path, header),) = [(path, header) for *_, path, header in iter_headers(agent.context.shm, [0]) if header.step == 3]

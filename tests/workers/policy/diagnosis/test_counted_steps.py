@@ -9,7 +9,7 @@ import pytest
 
 from keepstep.protocol.reasons import Reason
 from orchestrator.jobs.rules.insights.advice import advise_on_recovery
-from tests.workers.make import NOW, group, look, rank, ranks_seen, recovery, silent, spec, stacks, status
+from tests.workers.make import NOW, group, observe, observe_ranks, rank, recovery, silent, spec, stacks, status
 from workers.contract.agent_messages import KernelWait
 from workers.contract.messages import FailureClass, FollowUp, RankReport
 from workers.policy.diagnosis.incidents import new_incident
@@ -33,7 +33,7 @@ def counted_ranks(**changes: Any) -> list[RankReport]:
 
 
 def test_a_recovery_lasts_until_the_first_update() -> None:
-    assert decide_group(RECOVERING, ranks_seen(silent(0), silent(1)), NOW).reason == "WaitingForFirstStep"
+    assert decide_group(RECOVERING, observe_ranks(silent(0), silent(1)), NOW).reason == "WaitingForFirstStep"
 
 
 def test_neither_a_drain_nor_a_script_without_further_steps_waits_forever() -> None:
@@ -43,7 +43,7 @@ def test_neither_a_drain_nor_a_script_without_further_steps_waits_forever() -> N
 
 
 def test_an_incident_has_a_recovery_time_but_no_lost_steps() -> None:
-    decision = decide_group(RECOVERING, ranks_seen(*counted_ranks()), NOW)
+    decision = decide_group(RECOVERING, observe_ranks(*counted_ranks()), NOW)
     (incident,) = decision.group.history.incidents
     assert (incident.lost_steps, incident.recovery_seconds) == (None, 11)
     assert (decision.actions, decision.group.progress.best_step, decision.group.is_stepping) == ((), None, False)
@@ -53,7 +53,7 @@ def test_an_incident_has_a_recovery_time_but_no_lost_steps() -> None:
 @pytest.mark.parametrize(("load_s", "is_named"), [(15, True), (1, False)])
 def test_a_slow_restore_is_not_called_loading(load_s: float, is_named: bool) -> None:
     ranks = [rank(n, loaded_at=NOW - 20 + load_s, restored_at=NOW - 2, new_step_at=NOW - 1) for n in range(2)]
-    (incident,) = decide_group(group(Training(NOW - 10), recovery=RECOVERING.recovery), ranks_seen(*ranks), NOW).group.history.incidents
+    (incident,) = decide_group(group(Training(NOW - 10), recovery=RECOVERING.recovery), observe_ranks(*ranks), NOW).group.history.incidents
     assert (incident.phases_ms["load"], incident.phases_ms["restore"]) == (load_s * 1000, (18 - load_s) * 1000)
     assert bool(advise_on_recovery(incident)) == is_named
     waited = replace(incident, phases_ms={"stop": 9000, "first_step": 1000})
@@ -72,14 +72,14 @@ def test_only_proof_ends_a_day_of_silence(waits_for: KernelWait | None, state: t
         stack = replace(stack, main_process=replace(stack.main_process, is_active=False, waits_for=waits_for))
         agents.append(status(report.rank, report, seconds_since_report={report.rank: 86_400.0}, stacks=(stack,), stacks_asked_at=NOW - 1))
     assert (
-        type(decide_group(COUNTING_STEPS.with_generation(has_progressed=True, stacks_asked_at=NOW - 1), look(*agents), NOW).group.state)
+        type(decide_group(COUNTING_STEPS.with_generation(has_progressed=True, stacks_asked_at=NOW - 1), observe(*agents), NOW).group.state)
         is state
     )
 
 
 def test_updates_before_the_script_calls_start_are_forgotten() -> None:
-    before = decide_group(COUNTING_STEPS, ranks_seen(*counted_ranks()), NOW).group
-    after = decide_group(before, ranks_seen(silent(0, reports_steps=True), counted_ranks()[1]), NOW).group
+    before = decide_group(COUNTING_STEPS, observe_ranks(*counted_ranks()), NOW).group
+    after = decide_group(before, observe_ranks(silent(0, reports_steps=True), counted_ranks()[1]), NOW).group
     assert (before.time_account.best_step, after.time_account.best_step, after.progress.best_step, after.progress.counted_step) == (
         41,
         0,
@@ -89,7 +89,7 @@ def test_updates_before_the_script_calls_start_are_forgotten() -> None:
 
 
 def group_after(before: Group, *ranks: RankReport) -> Group:
-    return decide_group(before, ranks_seen(*ranks), NOW).group
+    return decide_group(before, observe_ranks(*ranks), NOW).group
 
 
 def test_a_count_of_only_some_ranks_is_not_the_jobs() -> None:

@@ -15,9 +15,9 @@ from tests.workers.make import (
     NOW,
     change_group,
     group,
-    look,
+    observe,
+    observe_ranks,
     rank,
-    ranks_seen,
     recovery,
     silent,
     spec,
@@ -46,7 +46,7 @@ def counted_ranks(**fields: Any) -> list[RankReport]:
 
 
 def decide(before: Group, ranks: list[RankReport]) -> Group:
-    return decide_group(before, ranks_seen(*ranks), NOW).group
+    return decide_group(before, observe_ranks(*ranks), NOW).group
 
 
 def new_job(**fields: Any) -> Group:
@@ -129,7 +129,7 @@ def test_a_restart_into_a_later_stage_ends_its_recovery(fields: dict[str, Any]) 
 
 def test_the_time_of_a_later_stage_is_unmeasured() -> None:
     job = decide(new_job(prior_best_step=40), both_ranks(**LATER_STAGE))
-    job = decide_group(job, ranks_seen(*both_ranks(**LATER_STAGE)), NOW + 9).group
+    job = decide_group(job, observe_ranks(*both_ranks(**LATER_STAGE)), NOW + 9).group
     assert job.time_account.seconds[Bucket.UNMEASURED] == 9
 
 
@@ -154,7 +154,7 @@ def test_a_slow_load_after_a_restart_is_a_hang_only_if_the_script_calls_keepstep
             status(n, silent(n), seconds_since_report={n: seconds}, stacks=(stacks(n, "load (train.py:3)"),), stacks_asked_at=NOW - 1)
             for n in range(2)
         ]
-        after = decide_group(job, look(*loading), NOW).group
+        after = decide_group(job, observe(*loading), NOW).group
         return type(after.state), bool(after.event_log.pauses)
 
     goes_on = state is Training
@@ -189,19 +189,19 @@ def test_a_stage_with_snapshots_may_end_between_two_reports(earlier: dict[str, A
 def test_a_later_stage_without_snapshots_has_no_deadline_for_steps() -> None:
     ranks = [rank(n, restored=30, reports_steps=False, protection=FALLBACK) for n in range(2)]
     after = decide(group(Training(NOW - 10)), ranks)
-    assert (measure_silence(after, ranks_seen(*ranks), after.ranks, NOW).limit_s, after.may_hold_state) == (math.inf, True)
+    assert (measure_silence(after, observe_ranks(*ranks), after.ranks, NOW).limit_s, after.may_hold_state) == (math.inf, True)
 
 
 @pytest.mark.parametrize(("hang_s", "limit"), [("auto", math.inf), (7.0, 7.0)])
 def test_only_the_users_limit_applies_to_the_work_after_a_trainer(hang_s: float | str, limit: float) -> None:
     ranks = [rank(n, has_left_trainer=True) for n in range(2)]
     after = decide(group(Training(NOW - 10), given=spec(hang_s=hang_s)), ranks)
-    assert measure_silence(after, ranks_seen(*ranks), after.ranks, NOW).limit_s == limit
+    assert measure_silence(after, observe_ranks(*ranks), after.ranks, NOW).limit_s == limit
 
 
 def test_the_limit_for_silence_applies_after_a_trainer() -> None:
     ranks = [rank(n, has_left_trainer=True) for n in range(2)]
     after = decide(group(Training(NOW - 10), given=spec(hang_s="auto", silence_s=5.0)), ranks)
-    seen = ranks_seen(*ranks)
+    seen = observe_ranks(*ranks)
     agents = tuple(replace(agent, status=replace(agent.status, seconds_since_activity={0: 6.0, 1: 6.0})) for agent in seen.agents)
     assert measure_silence(after, replace(seen, agents=agents), after.ranks, NOW).is_over_limit

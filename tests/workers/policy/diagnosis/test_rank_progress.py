@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from keepstep.protocol.report import RankPhase
-from tests.workers.make import NOW, ended, group, look, rank, ranks_seen, recovery, silent, spec, status
+from tests.workers.make import NOW, ended, group, observe, observe_ranks, rank, recovery, silent, spec, status
 from workers.contract.messages import RankReport
 from workers.policy.diagnosis.incidents import with_phases
 from workers.policy.diagnosis.rank_progress import (
@@ -142,7 +142,7 @@ def observe_silence(report: RankReport, age: float) -> GroupObservation:
 )
 def test_silence_counts_from_the_last_sign_of_any_running_rank(ranks: list[RankReport], age: float | None) -> None:
     found = measure_silence(
-        group(Training(NOW - 10), reports_steps=any(r.reports_steps for r in ranks)), ranks_seen(*ranks), tuple(ranks), NOW
+        group(Training(NOW - 10), reports_steps=any(r.reports_steps for r in ranks)), observe_ranks(*ranks), tuple(ranks), NOW
     )
     assert (found.age_s if found is not None else None) == (None if age is None else pytest.approx(age))
 
@@ -175,7 +175,7 @@ def test_a_script_without_steps_hangs_once_all_running_ranks_exceed_silence_s(
     statuses = [
         status(n, r, seconds_since_activity={n: age} if age is not None else {}) for n, (r, age) in enumerate(zip(ranks, ages, strict=True))
     ]
-    found = measure_silence(group(Training(NOW - 10), reports_steps=False, given=spec(silence_s=silence_s)), look(*statuses), ranks, NOW)
+    found = measure_silence(group(Training(NOW - 10), reports_steps=False, given=spec(silence_s=silence_s)), observe(*statuses), ranks, NOW)
     assert (found is not None and found.is_over_limit) is is_hang
     if found is not None and found.is_over_limit:
         assert (found.description, found.limit_description) == (

@@ -8,19 +8,19 @@ from typing import Any
 import pytest
 
 from tests.workers.make import (
-    END,
+    END_REQUEST,
     GENERATION,
     NOW,
     RAISED,
     TRAINS,
+    catalog_entry,
     change_group,
     committed,
     ended,
     event_reasons,
-    found,
     idle,
+    observe_ranks,
     rank,
-    ranks_seen,
     reason_of,
     spec,
 )
@@ -89,7 +89,7 @@ def after_rollbacks(cause: str, group: Group = TRAINS, count: int = 1) -> Group:
     ],
 )
 def test_nan_that_lasts_gets_one_rollback_and_then_ends_the_job(before: Group, report: RankReport, reason: str) -> None:
-    decision = decide_group(before, ranks_seen(rank(0), report), NOW)
+    decision = decide_group(before, observe_ranks(rank(0), report), NOW)
     assert (reason_of(decision), "Diverged" in event_reasons(decision), decision.group.history.failures) == (
         reason,
         reason == "non_finite",
@@ -103,26 +103,26 @@ def test_nan_that_lasts_gets_one_rollback_and_then_ends_the_job(before: Group, r
 @pytest.mark.parametrize(("step", "reason"), [(37, "Training"), (38, "non_finite")])
 def test_the_write_of_a_good_checkpoint_ends_first(step: int, reason: str) -> None:
     assert (
-        reason_of(decide_group(TRAINS, ranks_seen(rank(0), LASTING_NAN, tasks=frozenset({SaveCheckpoint(GENERATION, step)})), NOW))
+        reason_of(decide_group(TRAINS, observe_ranks(rank(0), LASTING_NAN, tasks=frozenset({SaveCheckpoint(GENERATION, step)})), NOW))
         == reason
     )
 
 
 def test_a_job_may_allow_nan() -> None:
-    seen = ranks_seen(rank(0), LASTING_NAN)
+    seen = observe_ranks(rank(0), LASTING_NAN)
     decision = decide_group(decide_group(replace(TRAINS, spec=spec(divergence="warn")), seen, NOW).group, seen, NOW)
     assert (reason_of(decision), event_reasons(decision), decision.group.protection.good_steps) == ("Training", ["Diverged"], (37,))
 
 
 def test_nan_during_a_suspend_is_not_saved() -> None:
-    before = replace(TRAINS.enter(Terminating(NOW)), end_request=replace(END, save=True))
-    decision = decide_group(before, ranks_seen(ended(0), ended(1, nan_step=40)), NOW)
+    before = replace(TRAINS.enter(Terminating(NOW)), end_request=replace(END_REQUEST, save=True))
+    decision = decide_group(before, observe_ranks(ended(0), ended(1, nan_step=40)), NOW)
     assert (reason_of(decision), decision.group.is_rolling_back) == ("Cancelled", True)
 
 
 @pytest.mark.parametrize(("stops", "reason"), [(False, "Training"), (True, "NonFinite")])
 def test_a_job_without_snapshots_says_that_it_cannot_roll_back(stops: bool, reason: str) -> None:
-    seen = ranks_seen(*(rank(n, restored_at=None, **NAN_METRICS) for n in (0, 1)))
+    seen = observe_ranks(*(rank(n, restored_at=None, **NAN_METRICS) for n in (0, 1)))
     decision = decide_group(replace(TRAINS, spec=spec(stop_on_nan=stops)), seen, NOW)
     assert reason_of(decision) == reason
     assert "snapshots" in decision.group.event_log.events[-1].message
@@ -133,7 +133,7 @@ def test_the_message_names_all_steps_since_the_last_valid_sample(finite_step: in
     assert (
         words
         in decide_group(
-            after_rollbacks("non_finite"), ranks_seen(rank(0), replace(LASTING_NAN, finite_step=finite_step)), NOW
+            after_rollbacks("non_finite"), observe_ranks(rank(0), replace(LASTING_NAN, finite_step=finite_step)), NOW
         ).group.ending.message
     )
 
@@ -147,7 +147,7 @@ def test_a_job_that_ends_on_nan_metrics_warns_unless_its_weights_are_valid(chang
     assert (reason_of(decision), "Diverged" in event_reasons(decision)) == ("Completed", warns)
 
 
-NAN_ON_PURPOSE = tuple(replace(found(step), ruined=step > 10) for step in range(90, 0, -10))
+NAN_ON_PURPOSE = tuple(replace(catalog_entry(step), ruined=step > 10) for step in range(90, 0, -10))
 
 
 @pytest.mark.parametrize(("cause", "step"), [(FailureCause.NON_FINITE, 10), (FailureCause.REPLICAS_DIFFER, 90)])
@@ -156,13 +156,13 @@ def test_only_a_rollback_for_nan_skips_checkpoints_with_nan(cause: FailureCause,
 
 
 def test_the_last_checkpoint_before_an_alarm_stays_despite_older_nan() -> None:
-    removed = plan_pruning(keep_good_checkpoint(TRAINS, 35), found(90).url, NAN_ON_PURPOSE)
-    assert [found(step).url in removed for step in (10, 20, 30)] == [False, True, False]
+    removed = plan_pruning(keep_good_checkpoint(TRAINS, 35), catalog_entry(90).url, NAN_ON_PURPOSE)
+    assert [catalog_entry(step).url in removed for step in (10, 20, 30)] == [False, True, False]
 
 
 @pytest.mark.parametrize("report", [RECENT_NAN, RECOVERED_NAN])
 def test_nan_without_a_rollback_gets_one_event(report: RankReport) -> None:
-    seen = ranks_seen(rank(0), report)
+    seen = observe_ranks(rank(0), report)
     assert event_reasons(decide_group(decide_group(TRAINS, seen, NOW).group, seen, NOW)) == ["NonFinite"]
 
 

@@ -9,8 +9,21 @@ import pytest
 
 from keepstep.protocol.verification import ReplicaDigest
 from orchestrator.nodes.rules.suspects import gives_strike
-from tests.workers.make import GENERATION, NOW, chosen_state, event_reasons, group, held, look, rank, reason_of, spec, status, with_memory
-from tests.workers.make import found as stored
+from tests.workers.make import (
+    GENERATION,
+    NOW,
+    chosen_state,
+    event_reasons,
+    group,
+    observe,
+    observe_snapshots,
+    rank,
+    reason_of,
+    spec,
+    status,
+    stored_snapshot,
+)
+from tests.workers.make import catalog_entry as stored
 from workers.contract.protection import Rollback
 from workers.policy.endings import SUCCESS
 from workers.policy.integrity.replicas import judge_digests, name_arrays
@@ -50,7 +63,7 @@ def test_the_first_array_is_named(theirs: dict[str, int], text: str) -> None:
 def observe_pinned_digests(digest_by_rank: str, step: int = 40, **fields: Any) -> GroupObservation:
     """One training rank per node, with one letter as its digest."""
     digests = [ReplicaDigest(GENERATION, step, ord(value), **fields) for value in digest_by_rank]
-    return look(*(status(n, rank(n), pinned={n: step}, replicas=((digest, (n,)),)) for n, digest in enumerate(digests)))
+    return observe(*(status(n, rank(n), pinned={n: step}, replicas=((digest, (n,)),)) for n, digest in enumerate(digests)))
 
 
 def decide_until_named(seen: GroupObservation, *rollbacks: Rollback) -> GroupDecision:
@@ -80,13 +93,15 @@ def test_a_difference_gets_one_rollback(earlier_step: int, reason: str) -> None:
 
 def test_no_restart_uses_snapshots_that_may_mix_replicas() -> None:
     before = group(Restoring(NOW - 10), replica_difference=ReplicaDifference(GENERATION, 40, (0, 1)))
-    assert find_state_in_memory(before, with_memory((39, 40), (39, 40))) is None
+    assert find_state_in_memory(before, observe_snapshots((39, 40), (39, 40))) is None
 
 
 def observe_stopped_digests(digest_by_rank: str) -> GroupObservation:
     """All nodes hold step 40. One with "-" has no digest."""
     digests = [((ReplicaDigest(GENERATION, 40, ord(value)), (n,)),) * (value != "-") for n, value in enumerate(digest_by_rank)]
-    return look(*(status(n, own_snapshots=(held(n, 40),), replicas=each) for n, each in enumerate(digests)), catalog=(stored(30),))
+    return observe(
+        *(status(n, own_snapshots=(stored_snapshot(n, 40),), replicas=each) for n, each in enumerate(digests)), catalog=(stored(30),)
+    )
 
 
 @pytest.mark.parametrize(("digest_by_rank", "step"), [("aa-", 40), ("abc", 30), ("ab-", 30)])

@@ -9,7 +9,7 @@ import pytest
 
 from keepstep.protocol.report import Source
 from keepstep.protocol.verification import SketchHeader, StepVerdict, Verification
-from tests.workers.make import GENERATION, NOW, group, held, look, rank, recovery, spec, status
+from tests.workers.make import GENERATION, NOW, group, observe, rank, recovery, spec, status, stored_snapshot
 from workers.contract.agent_messages import MergedVerdict, RestoreOrder
 from workers.contract.messages import ResumeResult
 from workers.policy.integrity.verification import VERDICT_S, begin_resume
@@ -32,8 +32,10 @@ def past_resumes(*verdicts: Verification | None) -> tuple[ResumeResult, ...]:
 
 def decide_restore(before: Group, *sketches: SketchHeader) -> GroupDecision:
     slots = ((30, 38, 39, 40), (30, 39, 40))
-    agents = (status(i, own_snapshots=tuple(held(i, step) for step in steps), sketches=sketches) for i, steps in enumerate(slots))
-    return decide_group(before, look(*agents), NOW)
+    agents = (
+        status(i, own_snapshots=tuple(stored_snapshot(i, step) for step in steps), sketches=sketches) for i, steps in enumerate(slots)
+    )
+    return decide_group(before, observe(*agents), NOW)
 
 
 CHOICES = {
@@ -65,7 +67,9 @@ def decide_with_verdicts(*answers: tuple[Verification, int | None] | None, train
     for i, answer in enumerate(answers):
         verdict = answer and MergedVerdict(StepVerdict(GENERATION, *answer, "Why"), i, 1, int(answer[1] is not None))
         agents.append(status(i, rank(i, step=45, new_step_at=NOW - trained_s), verdict=verdict))
-    return decide_group(begin_resume(group(Training(NOW - 10), restore=REPEAT, recovery=recovery(), **changes), REPEAT), look(*agents), NOW)
+    return decide_group(
+        begin_resume(group(Training(NOW - 10), restore=REPEAT, recovery=recovery(), **changes), REPEAT), observe(*agents), NOW
+    )
 
 
 @pytest.mark.parametrize(

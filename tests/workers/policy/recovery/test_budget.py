@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from keepstep.protocol.report import NEVER_RESTORES
-from tests.workers.make import NOTHING, NOW, group, rank, spec
+from tests.workers.make import NO_RESTORE, NOW, group, rank, spec
 from workers.contract.messages import Failure, FailureClass
 from workers.policy.diagnosis.protection import DECLARED
 from workers.policy.diagnosis.verdict import FailureVerdict
@@ -274,7 +274,8 @@ def test_the_steps_after_a_rollback_earn_another_try() -> None:
     error = replace(verdict(USER), cause=FailureCause.EXCEPTION)
     once, _ = charge_failure(training(max_user_errors="auto"), NOW, error)
     assert (
-        fail_at_steps(record_rollback_target(abandon_states(once, FailureCause.NON_FINITE, 0, 50), NOTHING, NOW), error, [20, 20]) == "rF"
+        fail_at_steps(record_rollback_target(abandon_states(once, FailureCause.NON_FINITE, 0, 50), NO_RESTORE, NOW), error, [20, 20])
+        == "rF"
     )
 
 

@@ -11,9 +11,9 @@ from tests.workers.make import (
     NOW,
     STOP,
     TRAINS,
-    look,
+    observe,
+    observe_ranks,
     rank,
-    ranks_seen,
     reason_of,
     spec,
     status,
@@ -36,7 +36,7 @@ STACKS_REQUESTED = TRAINS.with_generation(stacks_asked_at=NOW - 3)
 def hung(stacks: tuple[RankStacks, ...], *answers: float | None, age: float = 12.0) -> GroupObservation:
     """Two ranks without a step for ``age`` seconds. ``answers``: the stack request that each node has answered."""
     ranks = (rank(0, step_at=NOW - age, started_at=NOW - 999), rank(1, step=39, step_at=NOW - age, started_at=NOW - 999))
-    return look(*(status(n, ranks[n], stacks_asked_at=asked, stacks=(stacks[n],) if asked else ()) for n, asked in enumerate(answers)))
+    return observe(*(status(n, ranks[n], stacks_asked_at=asked, stacks=(stacks[n],) if asked else ()) for n, asked in enumerate(answers)))
 
 
 @pytest.mark.parametrize(
@@ -134,7 +134,7 @@ def test_the_user_hears_once_of_each_place_that_takes_long() -> None:
 
 
 def test_a_group_that_makes_progress_is_not_ended_and_gets_a_new_stack_request_next_time() -> None:
-    after = decide_group(STACKS_REQUESTED, ranks_seen(rank(0), rank(1)), NOW)
+    after = decide_group(STACKS_REQUESTED, observe_ranks(rank(0), rank(1)), NOW)
     assert (type(after.group.state), after.actions, after.reason, after.group.generation.stacks_asked_at) == (
         Training,
         (),
@@ -144,9 +144,9 @@ def test_a_group_that_makes_progress_is_not_ended_and_gets_a_new_stack_request_n
 
 
 def test_the_longest_pause_that_went_well_is_remembered_over_generations() -> None:
-    known = decide_group(TRAINS, ranks_seen(rank(0, longest_pause=250.0), rank(1)), NOW).group
+    known = decide_group(TRAINS, observe_ranks(rank(0, longest_pause=250.0), rank(1)), NOW).group
     again = [rank(n, generation=GENERATION + 1, step_at=NOW - 700, started_at=NOW - 999, longest_pause=None) for n in (0, 1)]
-    seen = look(*(status(r.node_index, r, generation=GENERATION + 1) for r in again))
+    seen = observe(*(status(r.node_index, r, generation=GENERATION + 1) for r in again))
     assert decide_group(known.with_generation(number=GENERATION + 1), seen, NOW).group.progress.longest_pause == 250.0
     assert decide_group(known.with_generation(number=GENERATION + 1, stacks_asked_at=NOW - STACKS_S), seen, NOW).reason == "Examining"
 
@@ -174,7 +174,9 @@ def test_the_automatic_limit_counts_from_the_last_sign_of_progress(
     hang_s: float | str, step: int | None, idle: tuple[float, float], stacks: tuple[RankStacks, ...], evidence: str | None
 ) -> None:
     ranks = [rank(n, step=step, step_at=NOW - 5000, started_at=NOW - 9999) for n in range(2)]
-    seen = look(*(status(n, ranks[n], seconds_since_progress={n: idle[n]}, stacks_asked_at=NOW - 3, stacks=(stacks[n],)) for n in range(2)))
+    seen = observe(
+        *(status(n, ranks[n], seconds_since_progress={n: idle[n]}, stacks_asked_at=NOW - 3, stacks=(stacks[n],)) for n in range(2))
+    )
     decision = decide_group(replace(STACKS_REQUESTED, spec=spec(hang_s=hang_s)), seen, NOW)
     assert [incident.evidence[: len(evidence or "")] for incident in decision.group.history.incidents] == ([evidence] if evidence else [])
     assert NOW < (decision.look_again_at or 0) <= NOW + max(REPEAT_S, 600.05 - idle[1])

@@ -9,9 +9,9 @@ import pytest
 
 from keepstep.protocol.reasons import Reason
 from tests.workers.make import (
+    BOTH_STOPPED_AT_40,
     GENERATION,
     KILLED,
-    LEFT_40,
     MEMORY_40,
     NEXT,
     NOW,
@@ -22,13 +22,13 @@ from tests.workers.make import (
     committed,
     ended,
     error,
-    look,
+    observe,
+    observe_ranks,
     outcome_of,
     rank,
-    ranks_seen,
     recovery,
-    short,
     spec,
+    state_actions_reason,
     status,
     summarize,
 )
@@ -66,8 +66,8 @@ SAVED = (CheckpointSaved(committed(40)), CheckpointVerified(VerifyCheckpoint(com
 @pytest.mark.parametrize(("before", "failed"), [(ON_GPUS, RAISED), (TRAINS, ECC_ERROR)], ids=["any error on GPUs", "an error of a GPU"])
 @pytest.mark.parametrize("health", [None, HealthReading(GENERATION - 1)], ids=["no reading", "an old reading"])
 def test_a_failure_that_a_gpu_may_have_caused_waits_for_the_health(before: Group, failed: RankReport, health: HealthReading | None) -> None:
-    decision = decide_group(before, ranks_seen(rank(0), failed, health=health), NOW)
-    assert short(decision) == (Training, (ReadHealth(GENERATION),), "ReadingHealth")
+    decision = decide_group(before, observe_ranks(rank(0), failed, health=health), NOW)
+    assert state_actions_reason(decision) == (Training, (ReadHealth(GENERATION),), "ReadingHealth")
     assert decision.group.history.incidents == ()
 
 
@@ -82,21 +82,21 @@ def test_a_job_without_steps_is_suspended_only_if_its_network_keeps_failing(gap_
 
 
 def test_a_kill_from_outside_does_not_wait_for_the_health() -> None:
-    assert summarize(decide_group(ON_GPUS, ranks_seen(rank(0), KILLED), NOW)) == (Stopping, STOP, "signal")
+    assert summarize(decide_group(ON_GPUS, observe_ranks(rank(0), KILLED), NOW)) == (Stopping, STOP, "signal")
 
 
 @pytest.mark.parametrize(("faults", "reason"), [({}, "UserError"), ({1: XID}, "hardware"), ({0: XID}, "hardware")])
 def test_an_exception_is_the_users_only_if_no_node_has_a_gpu_fault(faults: dict[int, NodeFault], reason: str) -> None:
-    decision = decide_group(ON_GPUS, ranks_seen(rank(0), RAISED, health=HealthReading(GENERATION, faults)), NOW)
+    decision = decide_group(ON_GPUS, observe_ranks(rank(0), RAISED, health=HealthReading(GENERATION, faults)), NOW)
     assert summarize(decision) == (Stopping, STOP, reason)
     assert decision.group.history.incidents[-1].blamed_node == f"n{next(iter(faults), 1)}"
 
 
 def test_a_fatal_fault_stops_the_ranks_at_once_and_is_one_incident() -> None:
     writing = frozenset({SaveCheckpoint(GENERATION, 30)})
-    stopping = decide_group(WITH_SPARE, ranks_seen(rank(0), rank(1), assignment=N1_BROKEN, inactive_agents=SPARE, tasks=writing), NOW)
+    stopping = decide_group(WITH_SPARE, observe_ranks(rank(0), rank(1), assignment=N1_BROKEN, inactive_agents=SPARE, tasks=writing), NOW)
     assert summarize(stopping) == (Stopping, STOP, "hardware")
-    after = decide_group(stopping.group, look(*LEFT_40, assignment=N1_BROKEN, inactive_agents=SPARE), NOW).group
+    after = decide_group(stopping.group, observe(*BOTH_STOPPED_AT_40, assignment=N1_BROKEN, inactive_agents=SPARE), NOW).group
     (incident,) = after.history.incidents
     assert after.spec.active_indexes == (0, 2)
     assert (incident.blamed_node, incident.action, incident.message.count("XID 79")) == ("n1", "replace_node", 1)
@@ -106,12 +106,12 @@ def test_a_fatal_fault_stops_the_ranks_at_once_and_is_one_incident() -> None:
 def fail_twice(first: RankReport, second: RankReport, **changes: Any) -> Group:
     """The monitors find nothing. ``changes``: what the ranks report after the restart."""
     first = replace(first, ended_at=NOW - LATE_FAULT_S)
-    stopping = decide_group(ON_GPUS, ranks_seen(rank(0), first, health=HealthReading(GENERATION)), NOW).group
-    launching = decide_group(stopping, look(*LEFT_40), NOW + 5).group
+    stopping = decide_group(ON_GPUS, observe_ranks(rank(0), first, health=HealthReading(GENERATION)), NOW).group
+    launching = decide_group(stopping, observe(*BOTH_STOPPED_AT_40), NOW + 5).group
     assert launching.restore == MEMORY_40
     fields = {"generation": NEXT, "step": None, "step_at": None, "new_step_at": None} | changes
     reports = (rank(0, **fields), replace(second, ended_at=NOW + 6, **fields))
-    seen = look(*(status(report.rank, report, generation=NEXT) for report in reports), health=HealthReading(NEXT))
+    seen = observe(*(status(report.rank, report, generation=NEXT) for report in reports), health=HealthReading(NEXT))
     return decide_group(launching, seen, NOW + 6 + LATE_FAULT_S).group
 
 
@@ -135,19 +135,19 @@ def test_an_outage_is_one_incident_until_ranks_make_a_step(first_step_at: float 
 )
 def test_a_process_that_survives_sigkill_soon_breaks_its_node(stuck_s: float, reason: str, active: tuple[int, ...]) -> None:
     before = replace(WITH_SPARE.enter(Stopping(NOW - stuck_s)), recovery=recovery(stopped_at=None))
-    seen = look(LEFT_40[0], replace(LEFT_40[1], stuck_pids=(101,), stuck_s=stuck_s), inactive_agents=SPARE)
+    seen = observe(BOTH_STOPPED_AT_40[0], replace(BOTH_STOPPED_AT_40[1], stuck_pids=(101,), stuck_s=stuck_s), inactive_agents=SPARE)
     decision = decide_group(before, seen, NOW)
     assert (type(decision.group.state), decision.reason, decision.group.spec.active_indexes) == (Gathering, reason, active)
 
 
 def decide_without_spare(before: Group, later_s: float, *results: Any) -> GroupDecision:
-    return decide_group(before, look(*LEFT_40, assignment=N1_BROKEN, task_results=results), NOW + later_s)
+    return decide_group(before, observe(*BOTH_STOPPED_AT_40, assignment=N1_BROKEN, task_results=results), NOW + later_s)
 
 
 def save_without_spare(before: Group) -> Group:
-    stopping = decide_group(before, ranks_seen(rank(0), rank(1), assignment=N1_BROKEN), NOW).group
+    stopping = decide_group(before, observe_ranks(rank(0), rank(1), assignment=N1_BROKEN), NOW).group
     waiting = decide_without_spare(stopping, 0)
-    assert short(waiting) == (Gathering, (), "WaitingForNodes")
+    assert state_actions_reason(waiting) == (Gathering, (), "WaitingForNodes")
     saving = decide_without_spare(waiting.group, GRANT_S)
     assert (saving.group.state, saving.actions) == (Saving(NOW + GRANT_S), SAVE)
     return saving.group
@@ -155,20 +155,20 @@ def save_without_spare(before: Group) -> Group:
 
 def test_without_a_free_node_a_group_saves_then_frees_its_nodes() -> None:
     saved = decide_without_spare(save_without_spare(TRAINS), 10, *SAVED).group
-    assert short(decide_without_spare(saved, 10 + BROKEN_S)) == (Gathering, (), "WaitingForNodes")
+    assert state_actions_reason(decide_without_spare(saved, 10 + BROKEN_S)) == (Gathering, (), "WaitingForNodes")
     over = decide_without_spare(saved, 11 + BROKEN_S)
-    assert short(over) == (Ended, (), "NodeLost")
+    assert state_actions_reason(over) == (Ended, (), "NodeLost")
     assert (outcome_of(over.group), over.group.ending.unsaved, len(over.group.history.incidents)) == (Outcome.LOST, None, 1)
 
 
 def test_without_a_free_node_an_elastic_group_saves_then_shrinks() -> None:
     elastic = replace(TRAINS, spec=spec(min_nodes=1)).with_membership(elastic=True)
     ranks = (rank(number, elastic=True) for number in (0, 1))
-    saving = save_without_spare(decide_group(elastic, ranks_seen(*ranks), NOW).group)
+    saving = save_without_spare(decide_group(elastic, observe_ranks(*ranks), NOW).group)
     after = decide_without_spare(saving, elastic.spec.timeouts.shrink_s, *SAVED).group
     assert (after.spec.active_indexes, after.checkpoint_step, after.ending) == ((0,), 40, None)
 
 
 def test_a_group_whose_save_has_failed_keeps_the_broken_node_with_its_state() -> None:
     unsaved = decide_without_spare(save_without_spare(TRAINS), 10, TaskFailed(SAVE[0], "refused")).group
-    assert short(decide_without_spare(unsaved, 11 + BROKEN_S)) == (Gathering, (), "WaitingForNodes")
+    assert state_actions_reason(decide_without_spare(unsaved, 11 + BROKEN_S)) == (Gathering, (), "WaitingForNodes")

@@ -21,13 +21,13 @@ from tests.workers.make import (
     ended,
     event_reasons,
     group,
-    look,
+    observe,
     outcome_of,
     rank,
     recovery,
-    short,
     silent,
     spec,
+    state_actions_reason,
     status,
     summarize,
 )
@@ -100,7 +100,7 @@ def test_an_unreachable_node_is_lost_and_its_ranks_count_as_ended_only_after_its
     agents: tuple[Any, ...], ranks_ended_by_lost_node: dict[int, bool]
 ) -> None:
     assert {
-        index: loss.ranks_ended for index, loss in find_lost_nodes(group_with_spares(Stopping(NOW - 10)), look(*agents), NOW).items()
+        index: loss.ranks_ended for index, loss in find_lost_nodes(group_with_spares(Stopping(NOW - 10)), observe(*agents), NOW).items()
     } == ranks_ended_by_lost_node
 
 
@@ -166,14 +166,14 @@ def test_a_lost_node_is_replaced_once_all_ranks_have_ended(
 ) -> None:
     state = Stopping(NOW - 1) if waited_s == 1 else Gathering(NOW - waited_s, Need.NODES)
     before = group_with_spares(state, spares, recovery=recovery())
-    assert short(decide_group(before, look(*agents, inactive_agents=(SPARE,)), NOW)) == expected
+    assert state_actions_reason(decide_group(before, observe(*agents, inactive_agents=(SPARE,)), NOW)) == expected
 
 
 def test_a_kill_that_was_the_first_sign_of_a_lost_node_becomes_one_incident() -> None:
     killed = decide_group(
-        group_with_spares(Training(NOW - 10)), look(status(0, rank(0)), status(1, ended(1, -9)), inactive_agents=(SPARE,)), NOW
+        group_with_spares(Training(NOW - 10)), observe(status(0, rank(0)), status(1, ended(1, -9)), inactive_agents=(SPARE,)), NOW
     ).group
-    after = decide_group(killed, look(status(0), LOST_NODE, inactive_agents=(SPARE,)), NOW + 1).group
+    after = decide_group(killed, observe(status(0), LOST_NODE, inactive_agents=(SPARE,)), NOW + 1).group
     assert [(i.cause, i.blamed_node, i.blamed_rank, i.action) for i in after.history.incidents] == [
         ("node_lost", "n1", None, "replace_node")
     ]
@@ -181,35 +181,39 @@ def test_a_kill_that_was_the_first_sign_of_a_lost_node_becomes_one_incident() ->
 
 
 def test_a_broken_link_between_responding_nodes_names_both_and_blames_none() -> None:
-    seen = look(agent_with_broken_link(3, severed_link=BrokenLink(ADDRESSES[1], 2.6)), agent_with_broken_link(3, 1))
+    seen = observe(agent_with_broken_link(3, severed_link=BrokenLink(ADDRESSES[1], 2.6)), agent_with_broken_link(3, 1))
     failed = decide_group(group_with_spares(Training(NOW - 10), ()), seen, NOW).group
     (incident,) = failed.history.incidents
     assert (incident.cause, incident.blamed_node) == ("network", None)
     assert "n0 at 10.0.0.0 cannot reach its neighbor at 10.0.0.1" in incident.message
     assert decide_group(failed, seen, NOW).reason == "WaitingForNetwork"
-    apart = decide_group(failed, look(agent_with_broken_link(10), agent_with_broken_link(10, 1)), NOW).group
+    apart = decide_group(failed, observe(agent_with_broken_link(10), agent_with_broken_link(10, 1)), NOW).group
     assert (apart.state, apart.history.incidents) == (Gathering(NOW, Need.NODES), (incident,))
 
 
 def test_changed_data_on_a_replacement_ends_the_job_but_on_an_idle_spare_does_not() -> None:
     spare = AgentObservation(2, status(2, ready=False, problem="'a.txt' is gone", input_changed=True))
     end = decide_group(
-        group_with_spares(Gathering(NOW - 10, Need.NODES), recovery=recovery()), look(status(0), LOST_NODE, inactive_agents=(spare,)), NOW
+        group_with_spares(Gathering(NOW - 10, Need.NODES), recovery=recovery()),
+        observe(status(0), LOST_NODE, inactive_agents=(spare,)),
+        NOW,
     ).group
     assert (end.ending.reason, "'a.txt' is gone" in end.ending.message) == ("UserError", True)
-    idle = decide_group(group_with_spares(Training(NOW - 10)), look(status(0, rank(0)), status(1, rank(1)), inactive_agents=(spare,)), NOW)
+    idle = decide_group(
+        group_with_spares(Training(NOW - 10)), observe(status(0, rank(0)), status(1, rank(1)), inactive_agents=(spare,)), NOW
+    )
     assert (type(idle.group.state), event_reasons(idle)) == (Training, ["NodesChanged"])
 
 
 def test_a_spare_that_cannot_start_is_released_and_not_asked_for_again() -> None:
     before = group_with_spares(Gathering(NOW - 10, Need.NODES), recovery=recovery())
     decision = decide_group(
-        before, look(status(0), LOST_NODE, inactive_agents=(AgentObservation(2, status(2, ready=False, problem="no torch")),)), NOW
+        before, observe(status(0), LOST_NODE, inactive_agents=(AgentObservation(2, status(2, ready=False, problem="no torch")),)), NOW
     )
     report = build_node_report(decision.group)
     assert (decision.actions, event_reasons(decision)) == ((ReleaseNode(PLACES[2]),), ["NodesChanged"])
     assert (report.missing, report.shunned, report.held) == (1, {"n2"}, {0, 1, 2})
-    late = look(status(0), LOST_NODE, released=frozenset({2}), assignment=Assignment((PLACES[2],)))
+    late = observe(status(0), LOST_NODE, released=frozenset({2}), assignment=Assignment((PLACES[2],)))
     assert build_node_report(decide_group(decision.group, late, NOW).group).held == {0, 1}
 
 
@@ -219,16 +223,18 @@ SICK = DRAIN | {"fault_by_index": {1: NodeFault("GPU 0 is too hot")}}
 
 def test_a_drain_pauses_the_ranks_and_costs_no_budget() -> None:
     asked = decide_group(
-        group_with_spares(Training(NOW - 10), membership=DRAIN), look(status(0, rank(0)), status(1, rank(1)), inactive_agents=(SPARE,)), NOW
+        group_with_spares(Training(NOW - 10), membership=DRAIN),
+        observe(status(0, rank(0)), status(1, rank(1)), inactive_agents=(SPARE,)),
+        NOW,
     )
     assert asked.actions == (PauseRanks(GENERATION, 42),)
     paused = [status(index, rank(index, phase=RankPhase.PAUSED, phase_at=NOW)) for index in (0, 1)]
-    one = look(paused[0], status(1, rank(1)), inactive_agents=(SPARE,))
+    one = observe(paused[0], status(1, rank(1)), inactive_agents=(SPARE,))
     assert [type(decide_group(asked.group, one, NOW + late).group.state) for late in (1, 31)] == [Pausing, Stopping]
-    evaluating = look(paused[0], status(1, rank(1, step=39)), inactive_agents=(SPARE,))
+    evaluating = observe(paused[0], status(1, rank(1, step=39)), inactive_agents=(SPARE,))
     assert type(decide_group(asked.group, evaluating, NOW + 300).group.state) is Pausing
-    stopping = decide_group(asked.group, look(*paused, inactive_agents=(SPARE,)), NOW)
-    moved = decide_group(stopping.group, look(status(0), status(1), inactive_agents=(SPARE,)), NOW)
+    stopping = decide_group(asked.group, observe(*paused, inactive_agents=(SPARE,)), NOW)
+    moved = decide_group(stopping.group, observe(status(0), status(1), inactive_agents=(SPARE,)), NOW)
     assert (moved.group.spec.active_indexes, moved.group.membership.leaving, moved.actions) == ((0, 2), (PLACES[1],), ())
     assert moved.group.history.failures == moved.group.history.incidents == ()
 
@@ -241,13 +247,13 @@ def shrinking(**changes: Any) -> Group:
 
 
 def observe_pins(step: int, report: Callable[..., RankReport] = rank, **changes: Any) -> GroupObservation:
-    return look(*(status(index, report(index, **changes), pinned={index: step}) for index in (0, 1)))
+    return observe(*(status(index, report(index, **changes), pinned={index: step}) for index in (0, 1)))
 
 
 def test_a_shrink_waits_until_the_paused_step_is_saved() -> None:
     paused = observe_pins(40, phase=RankPhase.PAUSED)
     saving = decide_group(shrinking(), paused, NOW)
-    assert short(saving) == (Pausing, (SaveCheckpoint(GENERATION, 40),), "SavingBeforeShrinking")
+    assert state_actions_reason(saving) == (Pausing, (SaveCheckpoint(GENERATION, 40),), "SavingBeforeShrinking")
     assert decide_group(saving.group, replace(paused, tasks=frozenset(saving.actions)), NOW + 3600).reason == "SavingBeforeShrinking"
 
 
@@ -261,16 +267,16 @@ def test_a_shrink_does_not_wait_for_the_pins_of_ranks_that_died_while_paused() -
 
 def test_a_crash_on_a_sick_node_names_the_fault_once_the_node_is_replaced() -> None:
     before = group_with_spares(Gathering(NOW - 10, Need.NODES), membership=SICK, recovery=recovery(blamed_node="n1"))
-    (incident,) = decide_group(before, look(status(0), status(1), inactive_agents=(SPARE,)), NOW).group.history.incidents
+    (incident,) = decide_group(before, observe(status(0), status(1), inactive_agents=(SPARE,)), NOW).group.history.incidents
     assert incident.hint == "node n1 has a fault: GPU 0 is too hot"
 
 
 def test_a_script_without_snapshots_gets_sigterm_and_its_exit_is_not_a_success() -> None:
     before = group_with_spares(Training(NOW - 10), membership=DRAIN, reports_steps=False)
-    asked = decide_group(before, look(status(0, silent(0)), status(1, silent(1)), inactive_agents=(SPARE,)), NOW)
+    asked = decide_group(before, observe(status(0, silent(0)), status(1, silent(1)), inactive_agents=(SPARE,)), NOW)
     assert (asked.actions, asked.group.state) == (TERMINATE, Terminating(NOW))
     exited = [status(index, ended(index, signaled_by_us=True), stopped=False) for index in (0, 1)]
-    assert summarize(decide_group(asked.group, look(*exited, inactive_agents=(SPARE,)), NOW + 1)) == (
+    assert summarize(decide_group(asked.group, observe(*exited, inactive_agents=(SPARE,)), NOW + 1)) == (
         Stopping,
         STOP,
         "StoppingRanks",
@@ -294,27 +300,27 @@ def test_ranks_do_not_restart_on_a_sick_node_that_failed(
     failed = recovery(blamed_node=blamed)
     failed = replace(failed, incident=replace(failed.incident, cause=cause, generation=generation))
     before = group_with_spares(Stopping(NOW - 10), (), membership, recovery=failed)
-    assert type(decide_group(before, look(status(0), status(1)), NOW).group.state) is state
+    assert type(decide_group(before, observe(status(0), status(1)), NOW).group.state) is state
 
 
 @pytest.mark.parametrize(("last_trained_size", "outcome", "cause"), [(3, None, "cannot_resize"), (2, Outcome.FAILED, "exception")])
 def test_an_error_right_after_a_resize_does_not_fail_the_job(last_trained_size: int, outcome: Outcome | None, cause: str) -> None:
     shrunk = replace(spec(3, min_nodes=1), nodes=tuple(PLACES[:2]))
     before = group_with_spares(Training(NOW - 10), (), {"elastic": True, "last_trained_size": last_trained_size}, given=shrunk)
-    after = decide_group(before, look(status(0, rank(0)), status(1, RAISED)), NOW).group
+    after = decide_group(before, observe(status(0, rank(0)), status(1, RAISED)), NOW).group
     assert (outcome_of(after), after.history.incidents[-1].cause) == (outcome, cause)
 
 
 @pytest.mark.parametrize(("save", "state"), [(True, Restoring), (False, Ended)])
 def test_a_suspension_waits_until_the_new_lineup_has_the_state(save: bool, state: type[State]) -> None:
     before = group_with_spares(Restoring(NOW - 10), (), {"last_trained_size": 2})
-    assert type(decide_group(before, look(status(0), status(1), end_request=EndRequest(NOW, 30, save)), NOW).group.state) is state
+    assert type(decide_group(before, observe(status(0), status(1), end_request=EndRequest(NOW, 30, save)), NOW).group.state) is state
 
 
 @pytest.mark.parametrize("will_resume", [True, False])
 def test_a_cancel_does_not_wait_for_a_replacement(will_resume: bool) -> None:
     before = group_with_spares(Gathering(NOW - 10, Need.NODES), (), {"last_trained_size": 2})
-    seen = look(status(0), LOST_NODE, end_request=EndRequest(NOW, 30, True, will_resume))
+    seen = observe(status(0), LOST_NODE, end_request=EndRequest(NOW, 30, True, will_resume))
     assert (decide_group(before, seen, NOW).group.end_request is None) == will_resume
 
 
@@ -322,7 +328,7 @@ def test_a_suspension_that_cannot_wait_any_longer_says_what_it_lost() -> None:
     before = group_with_spares(Restoring(NOW - 10), (), {"last_trained_size": 2})
     assert (
         "changing its nodes"
-        in decide_group(before, look(status(0), status(1), end_request=EndRequest(NOW - 301, 30, True)), NOW).group.ending.unsaved
+        in decide_group(before, observe(status(0), status(1), end_request=EndRequest(NOW - 301, 30, True)), NOW).group.ending.unsaved
     )
 
 
@@ -330,15 +336,15 @@ def test_a_suspension_that_cannot_wait_any_longer_says_what_it_lost() -> None:
 def test_a_slow_leaving_node_keeps_the_only_copy(silent_s: float, reason: str) -> None:
     before = group_with_spares(Restoring(NOW - 10), (), {"leaving": (PLACES[2],)}, given=spec(1))
     leaving = AgentObservation(2, status(2, copies=(SnapshotCopy(0, 40, True, 1),)), NOW - silent_s)
-    assert decide_group(before, look(status(0), inactive_agents=(leaving,)), NOW).reason == reason
+    assert decide_group(before, observe(status(0), inactive_agents=(leaving,)), NOW).reason == reason
 
 
 def test_an_old_spare_may_restart_its_launcher() -> None:
     training = (status(0, rank(0)), status(1, rank(1)))
     warm = decide_group(
-        group_with_spares(Training(NOW - 10), given=spec(spare_nodes=1)), look(*training, inactive_agents=(SPARE,)), NOW
+        group_with_spares(Training(NOW - 10), given=spec(spare_nodes=1)), observe(*training, inactive_agents=(SPARE,)), NOW
     ).group
-    cold = look(*training, inactive_agents=(AgentObservation(2, status(2, ready=False)),))
+    cold = observe(*training, inactive_agents=(AgentObservation(2, status(2, ready=False)),))
     restarted = decide_group(warm, cold, NOW + 3600)
     assert (event_reasons(restarted), event_reasons(decide_group(restarted.group, cold, NOW + 4201))) == ([], ["NodesChanged"])
 
@@ -349,13 +355,13 @@ def test_a_job_grows_only_if_it_can_take_a_snapshot(texts: list[str], trains_on:
     before = group_with_spares(
         Training(NOW - 10), membership={"elastic": True}, given=replace(spec(2, min_nodes=1), nodes=tuple(PLACES[:1]))
     )
-    after = decide_group(before, look(status(0, rank(0), notes=notes), inactive_agents=(SPARE,)), NOW).group
+    after = decide_group(before, observe(status(0, rank(0), notes=notes), inactive_agents=(SPARE,)), NOW).group
     assert isinstance(after.state, Training) is trains_on
 
 
 @pytest.mark.parametrize(("membership", "outcome", "cause"), [(SICK, None, "sick_node"), (DRAIN, Outcome.FAILED, "exception")])
 def test_an_error_on_a_sick_node_does_not_fail_the_job(membership: dict[str, Any], outcome: Outcome | None, cause: str) -> None:
-    after = decide_group(group_with_spares(Training(NOW - 10), (), membership), look(status(0, rank(0)), status(1, RAISED)), NOW).group
+    after = decide_group(group_with_spares(Training(NOW - 10), (), membership), observe(status(0, rank(0)), status(1, RAISED)), NOW).group
     assert (outcome_of(after), after.history.incidents[-1].cause) == (outcome, cause)
 
 
@@ -372,7 +378,7 @@ def test_a_suspect_node_is_left_only_if_no_work_is_lost(
     spares: tuple[int, ...], changes: dict[str, Any], doubts: tuple[str, ...], moves: bool, wanted: int
 ) -> None:
     before = group_with_spares(Training(NOW - 10), spares, {"elastic": True}, doubts=doubts, given=spec(min_nodes=1, shrink_s=0))
-    seen = look(
+    seen = observe(
         *(status(n, rank(n, **changes)) for n in range(2)), inactive_agents=(SPARE,) * len(spares), assignment=Assignment(unwanted=0)
     )
     after = decide_group(before, seen, NOW).group
@@ -389,7 +395,7 @@ def test_a_job_that_stands_still_tries_a_shunned_node_again(waited_s: float, shu
     membership = {"lost": frozenset({1}), "short_of_nodes_since": NOW - 100, "avoided_until": {"n2": NOW - waited_s + SHUN_S}}
     assert (
         build_node_report(
-            update_membership(group_with_spares(Gathering(NOW - 10, Need.NODES), (), membership), look(status(0), LOST_NODE), NOW)
+            update_membership(group_with_spares(Gathering(NOW - 10, Need.NODES), (), membership), observe(status(0), LOST_NODE), NOW)
         ).shunned
         == shunned
     )
@@ -400,6 +406,6 @@ def test_a_lost_node_takes_files_with_it_only_with_an_object_store(url: str, war
     before = group_with_spares(
         Gathering(NOW - 10, Need.NODES), membership={"lost": frozenset({1})}, given=replace(spec(), storage_url=url), recovery=recovery()
     )
-    seen = look(status(0, stopped=True, fenced_generation=GENERATION), LOST_NODE, inactive_agents=(SPARE,))
+    seen = observe(status(0, stopped=True, fenced_generation=GENERATION), LOST_NODE, inactive_agents=(SPARE,))
     decision = decide_group(replace(before, ranks=(rank(0), rank(1))), seen, NOW)
     assert (decision.reason, "WorkSkipped" in event_reasons(decision)) == ("LineupChanged", warns)

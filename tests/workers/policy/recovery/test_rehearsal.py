@@ -13,13 +13,13 @@ from keepstep.protocol.verification import Verification
 from tests.workers.make import (
     GENERATION,
     MEMORY_40,
-    NOTHING,
+    NO_RESTORE,
     NOW,
     TRAINS,
     change_group,
     ended,
     error,
-    look,
+    observe,
     outcome_of,
     rank,
     silent,
@@ -42,7 +42,7 @@ OWN_CHECKPOINTS = change_group(
     spec=spec(rehearse=True, resume=ResumePolicy("*.pt"), max_user_errors="auto"),
     reports_steps=False,
     best_step=None,
-    restore=NOTHING,
+    restore=NO_RESTORE,
 )
 OWN_CHECKPOINTS_RESUMED = replace(OWN_CHECKPOINTS, resumes=(ResumeResult(GENERATION, Verification.UNVERIFIED),)).with_protection(
     rehearsal=Rehearsal(GENERATION - 1)
@@ -52,7 +52,9 @@ KILL = KillRank(GENERATION, 1)
 
 
 def decide(group: Group, ranks: tuple[RankReport, ...], **checkpoint: Any) -> GroupDecision:
-    return decide_group(group, look(*(status(one.rank, one, script_checkpoint=ScriptCheckpointStatus(**checkpoint)) for one in ranks)), NOW)
+    return decide_group(
+        group, observe(*(status(one.rank, one, script_checkpoint=ScriptCheckpointStatus(**checkpoint)) for one in ranks)), NOW
+    )
 
 
 def ranks_with_snapshot(step: int = 30, every: int = 10) -> tuple[RankReport, ...]:

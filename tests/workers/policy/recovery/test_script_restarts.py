@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from keepstep.protocol.report import NEVER_RESTORES
-from tests.workers.make import NOW, error, group, idle, look, outcome_of, recovery, silent, spec, status
+from tests.workers.make import NOW, error, group, idle, observe, outcome_of, recovery, silent, spec, status
 from workers.contract.agent_messages import ScriptCheckpointStatus
 from workers.contract.group_spec import ResumePolicy
 from workers.contract.messages import Failure, FailureClass, Incident, Outcome, RankReport, RankState
@@ -31,7 +31,7 @@ def job_without_snapshots(state: State = TRAINING, failures: tuple[Failure, ...]
 
 
 def group_after(before: Group, report: RankReport, checkpoint: str | None = None) -> Group:
-    return decide_group(before, look(status(0, report, script_checkpoint=ScriptCheckpointStatus(fingerprint=checkpoint))), NOW).group
+    return decide_group(before, observe(status(0, report, script_checkpoint=ScriptCheckpointStatus(fingerprint=checkpoint))), NOW).group
 
 
 def test_an_unprotected_script_restarts_after_a_fault() -> None:
@@ -67,7 +67,7 @@ def test_a_failure_ends_a_job_that_forbids_restarts(report: RankReport, reason: 
 @pytest.mark.parametrize(("generation", "outcome"), [(-1, None), (0, Outcome.FAILED)])
 def test_a_job_that_forbids_restarts_starts_only_once(generation: int, outcome: Outcome | None) -> None:
     before = job_without_snapshots(Gathering(NOW - 10), enabled=False).with_generation(number=generation)
-    assert outcome_of(decide_group(before, look(idle().agents[0]), NOW).group) is outcome
+    assert outcome_of(decide_group(before, observe(idle().agents[0]), NOW).group) is outcome
 
 
 def test_an_error_before_the_first_step_rejects_the_checkpoint() -> None:

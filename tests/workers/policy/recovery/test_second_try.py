@@ -14,12 +14,12 @@ from tests.workers.make import (
     RAISED,
     error,
     group,
-    held,
-    look,
+    observe,
+    observe_ranks,
     rank,
-    ranks_seen,
     spec,
     status,
+    stored_snapshot,
 )
 from workers.contract.agent_messages import RestoreOrder
 from workers.contract.messages import Failure, FailureClass, RankReport
@@ -51,10 +51,10 @@ def test_a_restart_after_a_script_error_repeats_the_failed_code_or_warns_that_it
     failed: RankReport, base: int, restored: int, warnings: int
 ) -> None:
     stopping = decide_group(
-        group(Training(NOW - 10), given=AUTO_BUDGET), ranks_seen(rank(0, restored=0), replace(failed, restored=0)), NOW
+        group(Training(NOW - 10), given=AUTO_BUDGET), observe_ranks(rank(0, restored=0), replace(failed, restored=0)), NOW
     ).group
     proven = (SketchHeader(base, base + 1, GENERATION, 2, 60.0, Verification.EXACT),)
-    seen = look(*(status(i, own_snapshots=(held(i, base), held(i, 40)), sketches=proven) for i in (0, 1)))
+    seen = observe(*(status(i, own_snapshots=(stored_snapshot(i, base), stored_snapshot(i, 40)), sketches=proven) for i in (0, 1)))
     launching = decide_group(stopping.enter(Restoring(NOW)), seen, NOW).group
     assert (launching.restore.step, count_warnings(launching)) == (restored, warnings)
 
@@ -62,7 +62,7 @@ def test_a_restart_after_a_script_error_repeats_the_failed_code_or_warns_that_it
 @pytest.mark.parametrize(("step_s", "failures", "pause_s"), [(1, (), 0), (90, (), 72), (1e9, (), 180), (1e9, (EARLIER_ERROR,), 12)])
 def test_the_pause_is_a_share_of_the_training_since_the_last_error(step_s: float, failures: tuple[Failure, ...], pause_s: int) -> None:
     """The pause is 2% of that time, and at most 180 s. The job has made 40 steps."""
-    seen = ranks_seen(rank(0), replace(RAISED, step_seconds=step_s))
+    seen = observe_ranks(rank(0), replace(RAISED, step_seconds=step_s))
     assert (
         decide_group(group(Training(NOW - 10), given=AUTO_BUDGET, failures=failures), seen, NOW).group.history.not_before == NOW + pause_s
     )
@@ -70,7 +70,7 @@ def test_the_pause_is_a_share_of_the_training_since_the_last_error(step_s: float
 
 @pytest.mark.parametrize("name", ["ValueError", "Long" * 30])
 def test_only_an_error_that_returns_is_the_users(name: str) -> None:
-    seen = ranks_seen(rank(0, restored=0), replace(RAISED, restored=0, error=error(name, "bad sample")))
+    seen = observe_ranks(rank(0, restored=0), replace(RAISED, restored=0, error=error(name, "bad sample")))
     first = decide_group(group(Training(NOW - 10), given=AUTO_BUDGET), seen, NOW).group
     second = decide_group(group(Training(NOW - 10), given=AUTO_BUDGET, restore=REPEAT, failures=first.history.failures), seen, NOW).group
     assert [each.history.incidents[-1].kind for each in (first, second)] == ["unknown", "user_error"]

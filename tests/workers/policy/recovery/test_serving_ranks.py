@@ -12,13 +12,13 @@ import pytest
 from keepstep.protocol.report import RankPhase
 from tests.workers.local_ranks import ranked
 from tests.workers.make import (
-    END,
+    END_REQUEST,
     GENERATION,
     NOW,
     ended,
     error,
     group,
-    look,
+    observe,
     outcome_of,
     rank,
     silent,
@@ -56,7 +56,7 @@ def decide(before: Group, *changed: RankReport, now: float = NOW) -> GroupDecisi
         status(n, r, stacks_asked_at=before.generation.stacks_asked_at, stacks=(stacks(n, "main (train.py:9)"),))
         for n, r in by_rank.items()
     )
-    return decide_group(before, look(*agents), now)
+    return decide_group(before, observe(*agents), now)
 
 
 def incidents(decision: GroupDecision) -> list[tuple[Any, ...]]:
@@ -104,7 +104,7 @@ WAITING_CHIEF = rank(0, step_at=NOW - 10)
         ),
         pytest.param(training(steps=40), [ended(0)], Stopping, [], Outcome.SUCCEEDED, id="the chief finishes"),
         pytest.param(TRAINS, [ended(0), killed(1)], Stopping, [], Outcome.SUCCEEDED, id="a worker dies after the end"),
-        pytest.param(replace(TRAINS, end_request=END), [killed(1)], Terminating, [], None, id="a worker dies during a cancel"),
+        pytest.param(replace(TRAINS, end_request=END_REQUEST), [killed(1)], Terminating, [], None, id="a worker dies during a cancel"),
         pytest.param(EXAMINED, [WAITING_CHIEF], Training, [], None, id="the chief waits"),
         pytest.param(EXAMINED, [serving(1, os_state="T")], Training, [], None, id="a worker is stopped"),
         pytest.param(

@@ -9,7 +9,7 @@ import pytest
 
 from keepstep.protocol.report import RankPhase, Source
 from tests.workers.make import (
-    END,
+    END_REQUEST,
     GENERATION,
     KILLED,
     NEXT,
@@ -17,13 +17,13 @@ from tests.workers.make import (
     STOP,
     event_reasons,
     group,
-    held,
-    look,
+    observe,
     rank,
     reason_of,
     recovery,
-    short,
+    state_actions_reason,
     status,
+    stored_snapshot,
     summarize,
 )
 from workers.contract.agent_messages import FetchStatus, RestoreOrder, SnapshotCopy
@@ -49,11 +49,13 @@ def fetching(source: Source = Source.PEER, since: float = NOW - 10, **changes: A
 def observe_fetches(*fetches: FetchStatus | None, **changes: Any) -> GroupObservation:
     """The ranks have been silent for longer than any limit."""
     before = {"step": None, "step_at": None, "restored_at": None, "new_step_at": None, "phase": RankPhase.RESTORE, "started_at": NOW - 9999}
-    return look(*(status(n, rank(n, **before), fetch=fetch) for n, fetch in enumerate(fetches)), **changes)
+    return observe(*(status(n, rank(n, **before), fetch=fetch) for n, fetch in enumerate(fetches)), **changes)
 
 
 def observe_unverified_snapshots(*steps: int, **changes: Any) -> GroupObservation:
-    return look(*(status(n, own_snapshots=tuple(replace(held(n, step), verified=False) for step in steps)) for n in range(2)), **changes)
+    return observe(
+        *(status(n, own_snapshots=tuple(replace(stored_snapshot(n, step), verified=False) for step in steps)) for n in range(2)), **changes
+    )
 
 
 @pytest.mark.parametrize(
@@ -77,25 +79,25 @@ def observe_unverified_snapshots(*steps: int, **changes: Any) -> GroupObservatio
         pytest.param(fetching(since=NOW - 601), observe_fetches(IN_PROGRESS, DONE), (Stopping, STOP, "signal"), id="a fetch stalls"),
         pytest.param(
             fetching(),
-            observe_fetches(IN_PROGRESS, DONE, end_request=replace(END, save=True)),
+            observe_fetches(IN_PROGRESS, DONE, end_request=replace(END_REQUEST, save=True)),
             (Launching, FETCH, "FetchingState"),
             id="a cancel that saves waits for the fetch",
         ),
         pytest.param(
             fetching(reports_steps=True),
-            observe_fetches(DONE, DONE, end_request=replace(END, save=True)),
+            observe_fetches(DONE, DONE, end_request=replace(END_REQUEST, save=True)),
             (Stopping, STOP, "Cancelled"),
             id="a cancel that saves stops the ranks after the fetch",
         ),
         pytest.param(
             fetching(restore=RestoreOrder(Source.PEER, 40)),
-            observe_fetches(None, DONE, end_request=END),
+            observe_fetches(None, DONE, end_request=END_REQUEST),
             (Stopping, STOP, "Cancelled"),
             id="a forced cancel after the fetch",
         ),
         pytest.param(
             fetching(),
-            observe_fetches(IN_PROGRESS, DONE, end_request=END),
+            observe_fetches(IN_PROGRESS, DONE, end_request=END_REQUEST),
             (Stopping, STOP, "Cancelled"),
             id="a forced cancel does not wait",
         ),
@@ -109,9 +111,9 @@ def test_ranks_restore_only_when_all_nodes_are_done(before: Group, seen: GroupOb
 
 
 def test_a_new_coordinator_lets_no_rank_restore_before_it_has_heard_every_node() -> None:
-    seen = look(observe_fetches(DONE).agents[0], AgentObservation(1, None, NOW - 10, alive=True))
+    seen = observe(observe_fetches(DONE).agents[0], AgentObservation(1, None, NOW - 10, alive=True))
     decision = decide_group(fetching(), seen, NOW)
-    assert short(decision) == (Launching, (LaunchGeneration(GENERATION, fetching().restore, 41),), "Launching")
+    assert state_actions_reason(decision) == (Launching, (LaunchGeneration(GENERATION, fetching().restore, 41),), "Launching")
     assert decision.group.restore.pending
 
 
@@ -156,14 +158,14 @@ def test_a_move_whose_step_fails_says_what_it_lost() -> None:
 
 
 def test_an_end_says_so_if_only_the_ranks_before_a_resize_left_a_state() -> None:
-    seen = look(
+    seen = observe(
         *(status(n, fenced_generation=GENERATION, copies=(SnapshotCopy(n, 40, True, 3), SnapshotCopy(2, 40, True, 3))) for n in range(2))
     )
-    after = decide_group(group(Saving(NOW - 10, ON_REQUEST), end_request=replace(END, save=True)), seen, NOW).group
+    after = decide_group(group(Saving(NOW - 10, ON_REQUEST), end_request=replace(END_REQUEST, save=True)), seen, NOW).group
     assert "the parts of step 40" in str(after.ending.unsaved)
 
 
 @pytest.mark.parametrize("lost", [AgentObservation(1, status(1), NOW - 1, died=True), status(1, KILLED, fetch=IN_PROGRESS)])
 def test_a_failure_during_a_fetch_is_not_held_against_the_step(lost: Any) -> None:
-    decision = decide_group(fetching(), look(observe_fetches(FAILED).agents[0], lost), NOW)
+    decision = decide_group(fetching(), observe(observe_fetches(FAILED).agents[0], lost), NOW)
     assert (event_reasons(decision), decision.group.unfetchable_steps) == (["Failure"], ())

@@ -10,7 +10,7 @@ import pytest
 from keepstep.protocol.reasons import Reason
 from orchestrator.nodes.rules.suspects import gives_strike
 from tests.workers.make import (
-    END,
+    END_REQUEST,
     GENERATION,
     KILLED,
     MEMORY_40,
@@ -23,15 +23,15 @@ from tests.workers.make import (
     change_group,
     committed,
     group,
-    held,
-    look,
+    observe,
+    observe_ranks,
     rank,
-    ranks_seen,
     reason_of,
     recovery,
-    short,
     spec,
+    state_actions_reason,
     status,
+    stored_snapshot,
 )
 from workers.contract.agent_messages import SnapshotCopy, StorageStatus
 from workers.contract.messages import FailureClass, Outcome, RankReport
@@ -61,12 +61,15 @@ FINE, AWAY, FULL, PROBING = StorageStatus(), StorageStatus("I/O error"), Storage
 DAY = 86_400.0
 STEP_IN_MEMORY = 40
 LONG_OUTAGE = StorageWait(NOW - FREE_NODES_S - 1, "I/O error")
-SUSPEND, CANCEL = replace(END, save=True, will_resume=True), replace(END, save=True)
+SUSPEND, CANCEL = replace(END_REQUEST, save=True, will_resume=True), replace(END_REQUEST, save=True)
 REFUSED = (TaskFailed(SAVE[0], "full", storage_away=True),)
 
 
 def stopped(storage: StorageStatus = FINE, **changes: Any) -> GroupObservation:
-    return look(*(status(i, own_snapshots=(held(i, STEP_IN_MEMORY),), storage=storage, fenced_generation=NEXT) for i in (0, 1)), **changes)
+    return observe(
+        *(status(i, own_snapshots=(stored_snapshot(i, STEP_IN_MEMORY),), storage=storage, fenced_generation=NEXT) for i in (0, 1)),
+        **changes,
+    )
 
 
 @pytest.mark.parametrize(
@@ -83,7 +86,7 @@ def stopped(storage: StorageStatus = FINE, **changes: Any) -> GroupObservation:
 def test_an_exception_costs_no_restart_budget_if_the_probe_blames_storage(
     failed: RankReport, storage: StorageStatus, causes: list[str], charges: int
 ) -> None:
-    after = decide_group(TRAINS, look(status(0, rank(0)), status(1, failed, storage=storage)), NOW).group
+    after = decide_group(TRAINS, observe(status(0, rank(0)), status(1, failed, storage=storage)), NOW).group
     assert ([incident.cause for incident in after.history.incidents], len(after.history.failures)) == (causes, charges)
     assert not any(map(gives_strike, after.history.incidents))
 
@@ -133,9 +136,9 @@ def test_a_restart_waits_for_storage_until_it_is_back_or_the_nodes_can_be_freed(
 @pytest.mark.parametrize("has_copy", [True, False])
 def test_a_node_that_alone_lacks_the_storage_is_left_if_the_others_can_save(has_copy: bool) -> None:
     copies = (SnapshotCopy(1, STEP_IN_MEMORY, False, 2),) if has_copy else ()
-    seen = look(
-        status(0, own_snapshots=(held(0, STEP_IN_MEMORY),), copies=copies),
-        status(1, own_snapshots=(held(1, STEP_IN_MEMORY),), storage=AWAY),
+    seen = observe(
+        status(0, own_snapshots=(stored_snapshot(0, STEP_IN_MEMORY),), copies=copies),
+        status(1, own_snapshots=(stored_snapshot(1, STEP_IN_MEMORY),), storage=AWAY),
     )
     first = decide_group(group(WAITING_LONG, started_at=NOW - DAY), seen, NOW)
     assert [action.absent for action in decide_group(first.group, seen, NOW).actions] == ([{1}] if has_copy else [])
@@ -152,7 +155,7 @@ def test_a_node_that_alone_lacks_the_storage_is_left_if_the_others_can_save(has_
 )
 def test_the_final_checkpoint_is_tried_until_a_cancel(ending: Ending, facts: dict[str, Any], cut_short: Outcome) -> None:
     waits = decide_group(group(Saving(NOW - 10, ending), **facts), stopped(task_results=REFUSED), NOW)
-    assert short(waits) == (Saving, (), "WritingFinalCheckpoint")
+    assert state_actions_reason(waits) == (Saving, (), "WritingFinalCheckpoint")
     again = decide_group(waits.group, stopped(), NOW + DAY)
     assert (again.actions, again.group.event_log.events) == (SAVE, ())
     last_try = decide_group(waits.group, stopped(end_request=CANCEL), NOW)
@@ -163,7 +166,7 @@ def test_the_final_checkpoint_is_tried_until_a_cancel(ending: Ending, facts: dic
 
 @pytest.mark.parametrize(("end", "state"), [(None, Saving), (SUSPEND, Saving), (CANCEL, Ended)])
 def test_a_group_stays_for_files_that_an_object_store_lacks(end: Any, state: type[State]) -> None:
-    seen = look(status(0), status(1, retries_files=True, storage=FULL), end_request=end)
+    seen = observe(status(0), status(1, retries_files=True, storage=FULL), end_request=end)
     assert type(decide_group(group(Saving(NOW - DAY, replace(SUCCESS, save=False))), seen, NOW).group.state) is state
 
 
@@ -184,11 +187,11 @@ def test_the_storage_backoff_grows_to_a_minute() -> None:
 )
 def test_an_interrupted_checkpoint_is_made_up_for(every_steps: int, facts: dict[str, Any], asks: bool) -> None:
     restarted = change_group(TRAINS, spec=spec(every_steps=every_steps), **{"restore": MEMORY_40} | facts)
-    actions = decide_group(restarted, ranks_seen(rank(0), rank(1)), NOW).actions
+    actions = decide_group(restarted, observe_ranks(rank(0), rank(1)), NOW).actions
     assert any(isinstance(action, RequestCheckpoint) for action in actions) is asks
 
 
 def test_the_incident_of_a_kill_explains_its_long_recovery() -> None:
-    killed = decide_group(TRAINS, look(status(0, rank(0)), status(1, KILLED)), NOW).group
+    killed = decide_group(TRAINS, observe(status(0, rank(0)), status(1, KILLED)), NOW).group
     (incident,) = decide_group(killed, stopped(AWAY), NOW).group.history.incidents
     assert "wait for the storage" in incident.message
