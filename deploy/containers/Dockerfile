@@ -30,7 +30,7 @@ RUN pip install -c /opt/keepstep/constraints.txt -r /opt/keepstep/requirements.t
 FROM libraries AS server
 COPY --from=package /package /
 USER 1000
-CMD ["keepstep", "api"]
+CMD ["keepstep", "up", "--host=0.0.0.0"]
 
 FROM libraries AS torch
 ARG PIP_EXTRA_INDEX_URL

@@ -8,6 +8,6 @@ services:
       resources:
         reservations:
           devices: [{driver: nvidia, count: "${GPUS}", capabilities: [gpu]}]
-    shm_size: ${SHM_SIZE:?set SHM_SIZE to 5 times the training state, such as 420gb}
+    shm_size: ${SHM_SIZE:?set SHM_SIZE, such as 420gb. deploy/README.md says how much you need}
     ulimits: {memlock: -1}
     # devices: [/dev/infiniband] # only if jobs use RDMA. One machine needs none

@@ -12,6 +12,7 @@ CONTENTS = {  # in the repository -> in the wheel
     "api": "api",
     "orchestrator": "orchestrator",
     "workers": "workers",
+    "LICENSE": "orchestrator/LICENSE",
     "migrations": "orchestrator/migrations",
     "examples/word_spaces": "api/cli/examples/word_spaces",  # for `keepstep demo`
 }

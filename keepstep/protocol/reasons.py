@@ -74,7 +74,8 @@ class Reason(StrEnum):
     BUDGET_SPENT = "BudgetSpent"
     """ranks keep crashing or lack memory without a new step, or `restart.enabled` is false"""
     CANNOT_START = "CannotStart"
-    """the job may not use its Unix user or its storage folder"""
+    """the job may not use its Unix user or its storage folder. For an attempt also: it started too
+    slowly, had no room for its checkpoint, or a GPU kept failing"""
     NO_VALID_CHECKPOINT = "NoValidCheckpoint"
     """all checkpoints are damaged, or the newest needs another number of ranks or version"""
     RUN_TIMEOUT = "RunTimeout"

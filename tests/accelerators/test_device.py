@@ -11,7 +11,7 @@ from keepstep.frameworks.pytorch.device import CPU, choose_device
 from keepstep.system.accelerators.vendors import NO_GPUS
 from tests.accelerators.devices import PROGRAMS
 from tests.accelerators.gpu_jobs import GIVEN_TWO
-from tests.keepstep.warm import Warm
+from tests.keepstep.warm import WarmLauncher
 
 
 @pytest.mark.slow
@@ -20,7 +20,7 @@ from tests.keepstep.warm import Warm
     [({}, ["sim:0", "sim:1"]), ({"CHOSEN": "5"}, ["sim:0", "sim:0"])],
     ids=["KeepStep chooses", "the script sets CUDA_VISIBLE_DEVICES"],
 )
-def test_a_script_may_choose_its_gpu(simulated: Warm, shm: Path, chosen: dict[str, str], devices: list[str]) -> None:
+def test_a_script_may_choose_its_gpu(simulated: WarmLauncher, shm: Path, chosen: dict[str, str], devices: list[str]) -> None:
     assert [rank["device="] for rank in simulated.run(shm, 2, f"{PROGRAMS}/use_gpus.py keepstep", [0, 0], **GIVEN_TWO | chosen)] == devices
 
 

@@ -15,7 +15,7 @@ from keepstep.protocol.notes import read_notes
 from tests.accelerators.devices import PROGRAMS
 from tests.keepstep.frameworks.torch_runs import torch_run
 from tests.keepstep.local_runs import staged, store_checkpoint
-from tests.keepstep.warm import Warm
+from tests.keepstep.warm import WarmLauncher
 
 pytestmark = pytest.mark.slow
 
@@ -30,7 +30,7 @@ def run_on_cpu(program: str, shm: Path, step: int | None, monkeypatch: pytest.Mo
     return runpy.run_path(f"{PROGRAMS}/{program}")
 
 
-def test_every_case_resumes_bit_for_bit(simulated: Warm, shm: Path) -> None:
+def test_every_case_resumes_bit_for_bit(simulated: WarmLauncher, shm: Path) -> None:
     program = f"{PROGRAMS}/resume_cases.py"
     undisturbed = simulated.run(shm, 2, program, [0, 0])
     simulated.run(shm, 2, f"{program} kill", [-signal.SIGKILL] * 2)
@@ -39,7 +39,7 @@ def test_every_case_resumes_bit_for_bit(simulated: Warm, shm: Path) -> None:
     assert resumed == undisturbed
 
 
-def test_a_new_rank_gets_its_own_device_and_random_numbers(simulated: Warm, shm: Path, tmp_path: Path) -> None:
+def test_a_new_rank_gets_its_own_device_and_random_numbers(simulated: WarmLauncher, shm: Path, tmp_path: Path) -> None:
     program = f"{PROGRAMS}/device_draws.py"
     simulated.run(shm, 1, program, [0])
     folder, restore = staged(shm, store_checkpoint(shm, tmp_path, 1, 1), 1, 2)
@@ -49,7 +49,9 @@ def test_a_new_rank_gets_its_own_device_and_random_numbers(simulated: Warm, shm:
     assert (new["given="], new["new="]) == ("sim:1 4", "sim:1")
 
 
-def test_state_moves_from_a_device_to_a_cpu_and_back(simulated: Warm, shm: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_state_moves_from_a_device_to_a_cpu_and_back(
+    simulated: WarmLauncher, shm: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("KEEPSTEP_STAGE", "moves")  # this process has another command
     simulated.run(shm, 1, f"{PROGRAMS}/device_draws.py", [0], KEEPSTEP_STAGE="moves")
     assert keepstep.load(store_checkpoint(shm, tmp_path, 1, 1)).read("state")["new"].tolist() == [1, 1]
@@ -59,7 +61,7 @@ def test_state_moves_from_a_device_to_a_cpu_and_back(simulated: Warm, shm: Path,
     )
 
 
-def test_attributes_come_back_on_the_device_or_on_a_cpu(simulated: Warm, shm: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_attributes_come_back_on_the_device_or_on_a_cpu(simulated: WarmLauncher, shm: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("KEEPSTEP_STAGE", "moves")  # this process has another command
     simulated.run(shm, 1, f"{PROGRAMS}/device_attributes.py", [0], KEEPSTEP_STAGE="moves")
     (rank,) = simulated.run(shm, 1, f"{PROGRAMS}/device_attributes.py", [0], restore_from_memory(1), KEEPSTEP_STAGE="moves")
@@ -68,7 +70,7 @@ def test_attributes_come_back_on_the_device_or_on_a_cpu(simulated: Warm, shm: Pa
     assert (callback.device.type, [one.tolist()[0] for one in callback.history]) == ("cpu", [1, 2, 4])
 
 
-def test_warnings_and_trials_see_the_device(simulated: Warm, shm: Path) -> None:
+def test_warnings_and_trials_see_the_device(simulated: WarmLauncher, shm: Path) -> None:
     trial = {"last_step": 3, "seed": 0, "fp32": False}
     (rank,) = simulated.run(shm, 1, f"{PROGRAMS}/device_watched.py", [0], KEEPSTEP_TRIAL=json.dumps(trial))
     assert (rank["drew="], rank["dtype="]) == ("True", "torch.bfloat16")
@@ -78,6 +80,6 @@ def test_warnings_and_trials_see_the_device(simulated: Warm, shm: Path) -> None:
     assert simulated.run(shm, 1, f"{PROGRAMS}/device_watched.py", [0], KEEPSTEP_TRIAL=json.dumps(trial))[0]["dtype="] == "torch.float32"
 
 
-def test_a_repeated_step_shows_each_fault_on_the_device(simulated: Warm) -> None:
+def test_a_repeated_step_shows_each_fault_on_the_device(simulated: WarmLauncher) -> None:
     (verdicts,) = simulated.run(None, 1, f"{PROGRAMS}/repeated_steps.py", [0], KEEPSTEP_STAGE="training")
     assert (verdicts["right="], verdicts["faults="]) == ("close", "differs")

@@ -8,7 +8,7 @@ from dataclasses import replace
 import pytest
 
 from tests.accelerators.devices import PROGRAMS, SIMULATED
-from tests.keepstep.warm import Warm
+from tests.keepstep.warm import WarmLauncher
 from workers.health.check_runner import LOOPBACK, CheckRunner, Rendezvous
 from workers.health.config_files import load_config
 from workers.system.network import PortBlock
@@ -22,7 +22,7 @@ def free_port() -> int:
     return block.port
 
 
-def test_the_checks_run_on_the_device_and_name_a_faulty_one(simulated: Warm) -> None:
+def test_the_checks_run_on_the_device_and_name_a_faulty_one(simulated: WarmLauncher) -> None:
     good, bad = simulated.run(None, 2, f"{PROGRAMS}/check_gpus.py {free_port()}", [0, 0], CUDA_VISIBLE_DEVICES="GPU-a,GPU-b")
     assert good["sum="] == "2 GPUs summed 1 MB"
     assert int(good["kernels="]) > 0

@@ -9,13 +9,13 @@ import pytest
 
 from tests.accelerators.devices import PROGRAMS, SIMULATED
 from tests.accelerators.hanging import prove_hang
-from tests.keepstep.warm import Warm
+from tests.keepstep.warm import WarmLauncher
 from tests.workers.local_ranks import LocalRanks
 from workers.system.processes import clean_up_group
 
 
 @pytest.mark.slow
-def test_the_group_takes_cpu_tensors_and_keeps_the_name_of_its_backend(simulated: Warm, shm: Path) -> None:
+def test_the_group_takes_cpu_tensors_and_keeps_the_name_of_its_backend(simulated: WarmLauncher, shm: Path) -> None:
     ranks = simulated.run(shm, 2, f"{PROGRAMS}/show_group.py keepstep", [0, 0])
     assert [(rank["sum="], rank["backend="]) for rank in ranks] == [("3", "simccl")] * 2
 

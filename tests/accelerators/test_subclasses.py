@@ -19,7 +19,7 @@ from tests.accelerators.devices import PROGRAMS
 from tests.accelerators.subclasses import Quantized, Recipe, Rounding, Wrapped
 from tests.keepstep.frameworks.torch_runs import torch_run
 from tests.keepstep.local_runs import staged, store_checkpoint
-from tests.keepstep.warm import Warm
+from tests.keepstep.warm import WarmLauncher
 
 
 def module_with_subclasses(values: torch.Tensor, codes: int) -> torch.nn.Module:
@@ -96,7 +96,9 @@ def test_a_subclass_that_cannot_be_saved_is_refused(shm: Path, tensor: Any, prob
 
 
 @pytest.mark.exhaustive
-def test_wrapped_shards_fit_another_number_of_ranks_and_quantized_ones_are_refused(simulated: Warm, shm: Path, tmp_path: Path) -> None:
+def test_wrapped_shards_fit_another_number_of_ranks_and_quantized_ones_are_refused(
+    simulated: WarmLauncher, shm: Path, tmp_path: Path
+) -> None:
     program = f"{PROGRAMS}/sharded_subclasses.py"
     saved = simulated.run(shm, 2, program, [0, 0])[0]["after="]
     checkpoint = keepstep.load(url := store_checkpoint(shm, tmp_path, 1, 2))

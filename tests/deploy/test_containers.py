@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import re
 import runpy
@@ -20,6 +21,7 @@ from packaging.requirements import Requirement
 
 from api.rest.routes import monitoring
 from orchestrator.settings import ServerSettings
+from tests.api.cli.calls import keepstep as run_keepstep
 
 ROOT = Path(__file__).parents[2]
 FOLDER = ROOT / "deploy/containers"
@@ -80,6 +82,12 @@ def test_the_build_gets_every_source() -> None:
     server = runpy.run_path(str(ROOT / "deploy/server-package/hatch_build.py"))["CONTENTS"]
     scripts = {"deploy/server-package", "deploy/containers/requirements.py", "deploy/containers/up.sh"}
     assert sent == {*wheel["packages"], *wheel["force-include"], *scripts, *server, *files}
+
+
+def test_the_server_image_starts_a_command_that_exists() -> None:
+    (command,) = re.findall(r"^CMD (.*)", instructions("server"), re.MULTILINE)
+    _, *arguments = json.loads(command)
+    assert run_keepstep(*arguments, "--help").returncode == 0
 
 
 def test_the_compose_file_agrees_with_the_dockerfile_and_the_server() -> None:

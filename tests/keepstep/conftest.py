@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.keepstep.warm import Warm
+from tests.keepstep.warm import WarmLauncher
 
 
 @pytest.fixture
@@ -37,21 +37,21 @@ def named_stage(monkeypatch: pytest.MonkeyPatch, clean_environment: None) -> Non
 
 
 @pytest.fixture(scope="session")
-def warm(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Warm]:
+def warm(tmp_path_factory: pytest.TempPathFactory) -> Iterator[WarmLauncher]:
     """A launcher that forks the ranks of tests."""
-    made = Warm(tmp_path_factory.mktemp("warm"))
+    made = WarmLauncher(tmp_path_factory.mktemp("warm"))
     yield made
     made.close()
 
 
 @pytest.fixture(scope="session")
-def warm_tensorflow(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Warm]:
-    with closing(Warm(tmp_path_factory.mktemp("tensorflow"), framework="tensorflow")) as made:
+def warm_tensorflow(tmp_path_factory: pytest.TempPathFactory) -> Iterator[WarmLauncher]:
+    with closing(WarmLauncher(tmp_path_factory.mktemp("tensorflow"), framework="tensorflow")) as made:
         yield made
 
 
 @pytest.fixture(scope="session")
-def warm_trainers(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Warm]:
+def warm_trainers(tmp_path_factory: pytest.TempPathFactory) -> Iterator[WarmLauncher]:
     """Has imported Lightning and transformers too."""
-    with closing(Warm(tmp_path_factory.mktemp("trainers"), "chosen_trainer.py")) as made:
+    with closing(WarmLauncher(tmp_path_factory.mktemp("trainers"), "chosen_trainer.py")) as made:
         yield made

@@ -10,7 +10,7 @@ from keepstep.protocol.notes import read_notes
 from keepstep.protocol.reasons import EventReason
 from keepstep.protocol.verification import Verification, read_verdict
 from tests.keepstep.frameworks.exact_resume import newest_complete_step
-from tests.keepstep.warm import Warm
+from tests.keepstep.warm import WarmLauncher
 from tests.promises.bare import SCRIPTS, find_weights
 
 JOB_ID = "job-single"
@@ -25,7 +25,7 @@ class TrainingResult:
 
 @dataclass(frozen=True)
 class SingleRank:
-    launcher: Warm
+    launcher: WarmLauncher
     shm: Path
     folder: Path
 

@@ -32,7 +32,7 @@ from workers.preparation.runtime import NODE_RUNTIME
 from workers.system.network import ReservedPorts
 
 
-class Warm:
+class WarmLauncher:
     """A launcher for all programs that take their arguments from ``sys.argv`` or the variable ARGS."""
 
     def __init__(self, home: Path, script: str = "chosen.py", framework: str = "pytorch", **variables: str) -> None:

@@ -8,7 +8,7 @@ import pytest
 
 from tests.keepstep.conftest import shm, warm_tensorflow, warm_trainers  # noqa: F401
 from tests.keepstep.single_rank import SingleRank
-from tests.keepstep.warm import Warm
+from tests.keepstep.warm import WarmLauncher
 
 pytestmark = pytest.mark.slow
 
@@ -39,12 +39,12 @@ LOSE_STATE = [
 
 
 @pytest.fixture
-def rank(warm_trainers: Warm, shm: Path, tmp_path: Path) -> SingleRank:  # noqa: F811
+def rank(warm_trainers: WarmLauncher, shm: Path, tmp_path: Path) -> SingleRank:  # noqa: F811
     return SingleRank(warm_trainers, shm, tmp_path)
 
 
 @pytest.fixture
-def keras_rank(warm_tensorflow: Warm, shm: Path, tmp_path: Path) -> SingleRank:  # noqa: F811
+def keras_rank(warm_tensorflow: WarmLauncher, shm: Path, tmp_path: Path) -> SingleRank:  # noqa: F811
     return SingleRank(warm_tensorflow, shm, tmp_path)
 
 

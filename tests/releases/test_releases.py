@@ -23,8 +23,8 @@ from workers.checkpoint import catalog
 
 pytestmark = pytest.mark.parametrize("release", RELEASES, ids=lambda folder: folder.name)
 CLOCK_FIELDS = {"suspended_seconds", "used"}  # of answers; they change while a job waits, as its restarts leave the window of a budget
-REMOVED_FIELDS = {"study", "ettr", "copy_holder", "copy_message", "verification_steps", "keep_gb"}  # the changelog names what replaces each
-REMOVED_FIELDS |= {"estimated_start_at", "cost_stop", "left_out", "kind", "members", "member_of", "sweep"}
+REMOVED_IN_0_4 = {"study", "ettr", "copy_holder", "copy_message", "verification_steps", "keep_gb"}  # the changelog names what replaces each
+REMOVED_IN_0_4 |= {"estimated_start_at", "cost_stop", "left_out", "kind", "members", "member_of", "sweep"}
 MIGRATION = importlib.import_module("migrations.versions.0018_release_0_4")
 ADVICE = ("largest_waste.message", ".next_step", ".protection_cost")  # each release words these itself
 
@@ -36,17 +36,17 @@ def is_reworded(old: Any, new: Any, path: str) -> bool:
     return is_built_from_fields and new != "<missing>"
 
 
-def find_lost_values(old: Any, new: Any, path: str = "") -> Iterator[str]:
+def find_lost_values(old: Any, new: Any, path: str, removed: set[str]) -> Iterator[str]:
     """Yield the values of an old answer that the new one lacks or has changed. It may have more fields."""
     if isinstance(old, dict) and isinstance(new, dict):
-        if "repeated_steps" in old:  # that bucket has taken in another
+        if {"repeated_steps", "verification"} <= old.keys():  # these buckets of 0.3 are one now
             old = old | {"repeated_steps": old["repeated_steps"] + old["verification"]}
             del old["verification"]
-        for key in old.keys() - CLOCK_FIELDS - REMOVED_FIELDS:
-            yield from find_lost_values(old[key], new.get(key, "<missing>"), f"{path}.{key}")
+        for key in old.keys() - CLOCK_FIELDS - removed:
+            yield from find_lost_values(old[key], new.get(key, "<missing>"), f"{path}.{key}", removed)
     elif isinstance(old, list) and isinstance(new, list) and len(old) == len(new):
         for index, pair in enumerate(zip(old, new, strict=True)):
-            yield from find_lost_values(*pair, f"{path}[{index}]")
+            yield from find_lost_values(*pair, f"{path}[{index}]", removed)
     elif is_reworded(old, new, path):
         return
     elif new != (pytest.approx(old) if isinstance(old, float) else old):  # sums differ between versions of Python
@@ -73,7 +73,9 @@ def test_its_migrations_are_unchanged(release: Path) -> None:
 @pytest.mark.slow
 def test_its_api_answers_keep_their_values(release: Path, server: Running) -> None:
     answers = json.loads((release / "answers.json").read_text().replace(str(STATE), str(server.state_dir)))
-    assert [text for path, old in answers.items() for text in find_lost_values(old, server.http.get(f"/api/v1{path}").json(), path)] == []
+    removed = REMOVED_IN_0_4 if release.name == "0.3" else set()
+    for path, old in answers.items():
+        assert list(find_lost_values(old, server.http.get(f"/api/v1{path}").json(), path, removed)) == []
 
 
 @pytest.mark.slow

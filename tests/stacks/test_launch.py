@@ -6,7 +6,7 @@ import asyncio
 from contextlib import closing
 from pathlib import Path
 
-from tests.keepstep.warm import Warm
+from tests.keepstep.warm import WarmLauncher
 from tests.workers.local_ranks import ranked
 
 SCRIPT = """
@@ -33,7 +33,7 @@ CONFIG = (
 def test_each_rank_names_its_own_cache_files(tmp_path: Path) -> None:
     code = "import sys; assert 'datasets' in sys.modules; import datasets.fingerprint as f; print('name=', f.generate_random_fingerprint())"
     (script := tmp_path / "names.py").write_text(code)
-    with closing(Warm(tmp_path, str(script))) as warm:
+    with closing(WarmLauncher(tmp_path, str(script))) as warm:
         assert len({lines["name="] for _ in range(2) for lines in warm.run(None, 2, "", [0, 0])}) == 4
 
 

@@ -12,13 +12,13 @@ from transformers import AutoModelForCausalLM
 
 import keepstep
 from tests.keepstep.local_runs import store_checkpoint
-from tests.keepstep.warm import Warm
+from tests.keepstep.warm import WarmLauncher
 
 PROGRAM = Path(__file__).parent / "programs/train_lora.py"
 
 
 @pytest.mark.parametrize("case", ["plain", "dora", "head", "embedding", "tokens", "bias", "unfrozen", "resized", "nested"])
-def test_from_pretrained_reads_the_adapter(warm_trainers: Warm, shm: Path, tmp_path: Path, case: str) -> None:
+def test_from_pretrained_reads_the_adapter(warm_trainers: WarmLauncher, shm: Path, tmp_path: Path, case: str) -> None:
     warm_trainers.run(shm, 1, f"{PROGRAM} {case}", [0], CWD=str(tmp_path))
     checkpoint = keepstep.load(store_checkpoint(shm, tmp_path / "storage", 3, 1).removeprefix("file://"))
     folder, (ids, logits) = checkpoint.export(tmp_path / "adapter", format="peft"), torch.load(tmp_path / "result.pt")

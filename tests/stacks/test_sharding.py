@@ -14,21 +14,21 @@ from tests.accelerators.devices import FOUR_GPUS, SIMULATED, skip_without_compil
 from tests.keepstep.frameworks.exact_resume import step_lines
 from tests.keepstep.frameworks.sharded_runs import ShardedRuns
 from tests.keepstep.local_runs import store_checkpoint
-from tests.keepstep.warm import Warm
+from tests.keepstep.warm import WarmLauncher
 from workers.checkpoint.catalog import stage_checkpoint
 
 
 @pytest.fixture(scope="module")
-def launcher(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Warm]:
+def launcher(tmp_path_factory: pytest.TempPathFactory) -> Iterator[WarmLauncher]:
     path = f"{sys.prefix}/bin:{os.environ['PATH']}"  # DeepSpeed compiles its Adam for CPUs with ninja
     variables = {"DS_ACCELERATOR": "cpu", "PATH": path, "TORCH_EXTENSIONS_DIR": f"{sys.prefix}/extensions", "TORCHDYNAMO_DISABLE": "1"}
-    with closing(Warm(tmp_path_factory.mktemp("deepspeed"), "chosen_deepspeed.py", **variables)) as made:
+    with closing(WarmLauncher(tmp_path_factory.mktemp("deepspeed"), "chosen_deepspeed.py", **variables)) as made:
         made.link.settimeout(500)
         yield made
 
 
 @pytest.fixture
-def runs(launcher: Warm, shm: Path, tmp_path: Path) -> ShardedRuns:
+def runs(launcher: WarmLauncher, shm: Path, tmp_path: Path) -> ShardedRuns:
     return ShardedRuns(launcher, shm, tmp_path, "train_flat.py")
 
 
@@ -122,12 +122,12 @@ def resume_step_by_kill_step(options: str) -> dict[int, int]:
         "trl zero3 dpo syncs",
     ],
 )
-def test_deepspeed_and_trl_resume_exactly_under_a_trainer(launcher: Warm, shm: Path, tmp_path: Path, options: str) -> None:
+def test_deepspeed_and_trl_resume_exactly_under_a_trainer(launcher: WarmLauncher, shm: Path, tmp_path: Path, options: str) -> None:
     ShardedRuns(launcher, shm, tmp_path, "train_sharded_trainers.py").assert_exact(options, resume_step_by_kill_step(options))
 
 
 @pytest.mark.parametrize(("sharding", "shards"), [("fsdp2", "*.distcp"), ("zero2", "*_optim_states.pt")])
-def test_lightning_reads_only_intact_shards(launcher: Warm, shm: Path, tmp_path: Path, sharding: str, shards: str) -> None:
+def test_lightning_reads_only_intact_shards(launcher: WarmLauncher, shm: Path, tmp_path: Path, sharding: str, shards: str) -> None:
     runs = ShardedRuns(launcher, shm, tmp_path, f"train_sharded_trainers.py lightning {sharding} checkpoints")
     straight = runs.run("")
     runs.run("kill:6", code=-9)
@@ -138,26 +138,28 @@ def test_lightning_reads_only_intact_shards(launcher: Warm, shm: Path, tmp_path:
 
 
 @pytest.mark.parametrize("use_cpu", ["true", "false"])
-def test_the_trainer_on_cpus_names_the_patch(launcher: Warm, shm: Path, tmp_path: Path, use_cpu: str) -> None:
+def test_the_trainer_on_cpus_names_the_patch(launcher: WarmLauncher, shm: Path, tmp_path: Path, use_cpu: str) -> None:
     runs = ShardedRuns(launcher, shm, tmp_path, "train_sharded_trainers.py")
     runs.run("transformers zero2 unpatched", code=1, KEEPSTEP_MIN_PROTECTION="snapshots", ACCELERATE_USE_CPU=use_cpu)
     assert "need a patch of accelerate" in launcher.text(0)
 
 
 @pytest.fixture(scope="module")
-def simulated(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Warm]:
+def simulated(tmp_path_factory: pytest.TempPathFactory) -> Iterator[WarmLauncher]:
     skip_without_compiler()
-    with closing(Warm(tmp_path_factory.mktemp("simulated"), "chosen_deepspeed.py", DS_ACCELERATOR="cpu", **SIMULATED, **FOUR_GPUS)) as made:
+    with closing(
+        WarmLauncher(tmp_path_factory.mktemp("simulated"), "chosen_deepspeed.py", DS_ACCELERATOR="cpu", **SIMULATED, **FOUR_GPUS)
+    ) as made:
         yield made
 
 
 @pytest.mark.parametrize(
     "options", ["transformers fsdp1", "transformers fsdp2", "accelerate fsdp2", "trl fsdp2", "trl fsdp1 dpo", "trl fsdp2 dpo syncs"]
 )
-def test_fsdp_resumes_exactly_on_the_simulated_device(simulated: Warm, shm: Path, tmp_path: Path, options: str) -> None:
+def test_fsdp_resumes_exactly_on_the_simulated_device(simulated: WarmLauncher, shm: Path, tmp_path: Path, options: str) -> None:
     ShardedRuns(simulated, shm, tmp_path, "train_sharded_trainers.py").assert_exact(options, resume_step_by_kill_step(options))
 
 
-def test_ranks_gather_a_reference_model_alike_if_one_skips_a_snapshot(simulated: Warm, shm: Path, tmp_path: Path) -> None:
+def test_ranks_gather_a_reference_model_alike_if_one_skips_a_snapshot(simulated: WarmLauncher, shm: Path, tmp_path: Path) -> None:
     runs = ShardedRuns(simulated, shm, tmp_path, "train_sharded_trainers.py trl fsdp2 dpo gradients_only")
     assert runs.run("skips")["result="] == runs.run("")["result="]

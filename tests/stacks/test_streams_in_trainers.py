@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from tests.keepstep.frameworks.stream_runs import reads_of_exact_restart
-from tests.keepstep.warm import Warm
+from tests.keepstep.warm import WarmLauncher
 
 
 @pytest.mark.parametrize(
@@ -29,12 +29,12 @@ from tests.keepstep.warm import Warm
     ],
 )
 def test_a_restart_gives_the_same_batches_and_seeks_where_it_can(
-    warm_trainers: Warm, shm: Path, tmp_path: Path, args: str, ranks: int, kills: list[int], seeks: bool
+    warm_trainers: WarmLauncher, shm: Path, tmp_path: Path, args: str, ranks: int, kills: list[int], seeks: bool
 ) -> None:
     reads = reads_of_exact_restart(warm_trainers, shm, tmp_path, ranks, args, kills)
     assert reads < 400 if seeks else reads > 500
 
 
-def test_trl_packs_only_the_last_rows_again(warm_trainers: Warm, shm: Path, tmp_path: Path) -> None:
+def test_trl_packs_only_the_last_rows_again(warm_trainers: WarmLauncher, shm: Path, tmp_path: Path) -> None:
     """TRL packs 1,000 rows at once. The kills come in the sixth thousand."""
     assert reads_of_exact_restart(warm_trainers, shm, tmp_path, 1, "trl datasets", [57, 59]) < 3500

@@ -7,14 +7,14 @@ from pathlib import Path
 
 from keepstep.protocol.node_files import NodeFiles
 from keepstep.protocol.status_page import StatusPage
-from tests.keepstep.warm import Warm
+from tests.keepstep.warm import WarmLauncher
 
 SCRIPTS = Path(__file__).parents[2] / "benchmarks/scripts"
 PROGRAM = f"{SCRIPTS}/stack_torchtitan.py fsdp --steps 8 --every 3"
 
 
 def test_steps_are_counted_and_the_recipe_resumes_exactly(shm: Path, tmp_path: Path) -> None:
-    with closing(Warm(tmp_path, PYTHONPATH=str(SCRIPTS / "torchtitan_on_cpus"), HF_HOME="cache", HF_HUB_OFFLINE="1")) as warm:
+    with closing(WarmLauncher(tmp_path, PYTHONPATH=str(SCRIPTS / "torchtitan_on_cpus"), HF_HOME="cache", HF_HUB_OFFLINE="1")) as warm:
         undisturbed = warm.run(shm, 2, f"{PROGRAM} --job.dump_folder unchanged --own-checkpoints", [0, 0])
         warm.run(shm, 2, f"{PROGRAM} --job.dump_folder unchanged --own-checkpoints --checkpoint.load_step 6", [0, 0])
         counted = StatusPage.open(NodeFiles(shm).counted_steps(1)).read()

@@ -8,7 +8,7 @@ import pytest
 import wandb
 from mlflow import MlflowClient
 
-from tests.keepstep.warm import Warm
+from tests.keepstep.warm import WarmLauncher
 
 
 @pytest.fixture
@@ -23,7 +23,7 @@ def job_env(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> dict[str, str]:
 
 @pytest.mark.parametrize(("library", "changed"), [("plain", "process"), ("transformers", "run_name"), ("lightning", "process")])
 def test_a_restart_continues_the_run(
-    warm_trainers: Warm, shm: Path, tmp_path: Path, job_env: dict[str, str], library: str, changed: str
+    warm_trainers: WarmLauncher, shm: Path, tmp_path: Path, job_env: dict[str, str], library: str, changed: str
 ) -> None:
     warm_trainers.run(shm, 1, f"train_tracked.py {library} kill:3", [-9], **job_env)
     warm_trainers.run(shm, 1, f"train_tracked.py {library}", [0], {"step": 3, "source": "memory", "staged": None}, **job_env)
@@ -44,12 +44,14 @@ def test_a_restart_continues_the_run(
         ("plain broken_config", "wandb.config"),
     ],
 )
-def test_training_goes_on_if_a_patch_breaks(warm_trainers: Warm, shm: Path, job_env: dict[str, str], args: str, patches: str) -> None:
+def test_training_goes_on_if_a_patch_breaks(
+    warm_trainers: WarmLauncher, shm: Path, job_env: dict[str, str], args: str, patches: str
+) -> None:
     warm_trainers.run(shm, 1, f"train_tracked.py {args}", [0], KEEPSTEP_ATTEMPT="2", **job_env)
     assert [name for name in patches.split() if f"{name} failed" not in warm_trainers.text(0)] == []
 
 
-def test_a_move_loses_no_value(warm_trainers: Warm, shm: Path, tmp_path: Path, job_env: dict[str, str]) -> None:
+def test_a_move_loses_no_value(warm_trainers: WarmLauncher, shm: Path, tmp_path: Path, job_env: dict[str, str]) -> None:
     warm_trainers.run(shm, 1, "train_tracked.py moved", [-9], MLFLOW_ASYNC_LOGGING_BUFFERING_SECONDS="4", **job_env)
     (run,), (file,) = MlflowClient().search_runs(["0"]), tmp_path.glob("wandb/offline-run-*/*.wandb")
     assert len(MlflowClient().get_metric_history(run.info.run_id, "loss")) == 3
@@ -59,7 +61,7 @@ def test_a_move_loses_no_value(warm_trainers: Warm, shm: Path, tmp_path: Path, j
         assert "may lack the last values" in warm_trainers.text(0)
 
 
-def test_runs_stay_apart_even_if_a_restart_skips_some(warm_trainers: Warm, shm: Path, job_env: dict[str, str]) -> None:
+def test_runs_stay_apart_even_if_a_restart_skips_some(warm_trainers: WarmLauncher, shm: Path, job_env: dict[str, str]) -> None:
     before = warm_trainers.run(shm, 2, "train_tracked.py folds a b", [0, 0], **job_env)
     after = warm_trainers.run(shm, 2, "train_tracked.py folds b c own", [0, 0], **job_env)
     assert [lines["b="] for lines in after] == [lines["b="] for lines in before]

@@ -429,6 +429,11 @@ class Incident:
         return self.attempt, self.generation, self.number
 
     @property
+    def awaits_verdict(self) -> bool:
+        """The job has recovered, but its resume is not checked yet."""
+        return self.recovered_at is not None and self.verification is None
+
+    @property
     def message(self) -> str:
         """The incident in one line."""
         follow_up = ": ".join(filter(None, (FOLLOW_UPS[self.action], self.action_reason)))

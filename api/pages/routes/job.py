@@ -266,8 +266,7 @@ def incident_page(
     number: Annotated[int, Query(ge=0, le=10**9)] = 0,
 ) -> Response:
     job = use_cases.jobs.job(ref)
-    # ``number`` counts the restarts of single ranks, from 1. 0 is the failure that ended the
-    # generation.
+    # ``number`` is above 0 only for the restarts of single ranks in release 0.3.
     incident = use_cases.jobs.incident(job.id, attempt, generation, number)
     [answer] = serialize_incidents(use_cases, job.id, [incident])
     return render_job_page(request, use_cases, job, "job/incident.html", incident=answer)

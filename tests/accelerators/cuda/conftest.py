@@ -9,7 +9,7 @@ import pytest
 
 from tests.accelerators.cuda.stand_in import build
 from tests.accelerators.devices import FOUR_GPUS, skip_without_compiler
-from tests.keepstep.warm import Warm
+from tests.keepstep.warm import WarmLauncher
 
 
 @pytest.fixture(scope="session")
@@ -20,6 +20,6 @@ def stand_in(tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
 
 
 @pytest.fixture(scope="session")
-def cuda(tmp_path_factory: pytest.TempPathFactory, stand_in: dict[str, str]) -> Iterator[Warm]:
-    with closing(Warm(tmp_path_factory.mktemp("cuda"), **stand_in, **FOUR_GPUS)) as made:
+def cuda(tmp_path_factory: pytest.TempPathFactory, stand_in: dict[str, str]) -> Iterator[WarmLauncher]:
+    with closing(WarmLauncher(tmp_path_factory.mktemp("cuda"), **stand_in, **FOUR_GPUS)) as made:
         yield made

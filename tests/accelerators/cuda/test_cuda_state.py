@@ -6,10 +6,10 @@ import json
 from pathlib import Path
 
 from tests.accelerators.devices import PROGRAMS
-from tests.keepstep.warm import Warm
+from tests.keepstep.warm import WarmLauncher
 
 
-def test_random_offsets_and_addresses_survive_a_restore(cuda: Warm, shm: Path) -> None:
+def test_random_offsets_and_addresses_survive_a_restore(cuda: WarmLauncher, shm: Path) -> None:
     (first,) = cuda.run(shm, 1, f"{PROGRAMS}/cuda_state.py", [0])
     (second,) = cuda.run(shm, 1, f"{PROGRAMS}/cuda_state.py", [0], {"step": 1, "source": "memory"})
     assert all(json.loads(first["saved="]))

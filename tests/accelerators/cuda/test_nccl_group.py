@@ -9,21 +9,21 @@ import pytest
 
 from tests.accelerators.devices import PROGRAMS
 from tests.accelerators.hanging import prove_hang
-from tests.keepstep.warm import Warm
+from tests.keepstep.warm import WarmLauncher
 from tests.workers.local_agents import local_spec
 from tests.workers.local_group import coordinated
 
 WEEK_TIMEOUT = "7 days, 0:00:00"
 
 
-def test_the_group_takes_cpu_tensors_and_is_still_called_nccl(cuda: Warm, shm: Path) -> None:
+def test_the_group_takes_cpu_tensors_and_is_still_called_nccl(cuda: WarmLauncher, shm: Path) -> None:
     ranks = cuda.run(shm, 2, f"{PROGRAMS}/show_group.py keepstep", [0, 0])
     assert [(rank["sum="], rank["backend="], rank["default="]) for rank in ranks] == [("3", "nccl", WEEK_TIMEOUT)] * 2
     assert "gloo group 1" in ranks[1]["entered="]  # else it could not be missed in the first barrier
 
 
 @pytest.mark.parametrize(("creator", "timeout"), [("script", WEEK_TIMEOUT), ("impatient", "0:30:00")])
-def test_nccl_keeps_only_timeouts_that_the_user_chose(cuda: Warm, shm: Path, creator: str, timeout: str) -> None:
+def test_nccl_keeps_only_timeouts_that_the_user_chose(cuda: WarmLauncher, shm: Path, creator: str, timeout: str) -> None:
     (rank,) = cuda.run(shm, 1, f"{PROGRAMS}/show_group.py {creator}", [0])
     assert (rank["default="], rank["early="], rank["late="], rank["chosen="]) == (timeout, WEEK_TIMEOUT, WEEK_TIMEOUT, "0:10:00")
 
@@ -31,7 +31,7 @@ def test_nccl_keeps_only_timeouts_that_the_user_chose(cuda: Warm, shm: Path, cre
 @pytest.mark.parametrize(
     ("name", "value", "timing"), [("CUDA_DEVICE_MAX_CONNECTIONS", "1", "None"), ("TORCH_NCCL_ENABLE_TIMING", "0", "0")]
 )
-def test_timing_stays_off_where_it_costs_or_is_unwanted(cuda: Warm, shm: Path, name: str, value: str, timing: str) -> None:
+def test_timing_stays_off_where_it_costs_or_is_unwanted(cuda: WarmLauncher, shm: Path, name: str, value: str, timing: str) -> None:
     assert cuda.run(shm, 1, f"{PROGRAMS}/show_group.py script", [0], **{name: value})[0]["timing="] == timing
 
 

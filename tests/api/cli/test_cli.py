@@ -21,7 +21,7 @@ from tests.api.job_logs import CANCELLED_LINE, Logs
 
 
 @pytest.mark.slow
-def test_submit_and_plan_summarize_the_upload(server: Running, tmp_path: Path) -> None:
+def test_submit_summarizes_the_upload(server: Running, tmp_path: Path) -> None:
     code = tmp_path / "code"
     code.mkdir()
     (code / ".gitignore").write_text("*.bin\n")

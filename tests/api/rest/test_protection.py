@@ -23,7 +23,9 @@ def test_a_job_without_protection_says_that_a_failure_costs_all_steps(server: Ru
 def test_a_followed_log_does_not_warn_a_job_with_snapshots(server: Running) -> None:
     protection = ProtectionState(ProtectionReport(ProtectionLevel.SNAPSHOTS, "The script calls run.restore", ""))
     job = store_trained_job(server, ranks=1, state=JobState.SUCCEEDED, ended_at=server.control.clock.now(), protection=protection).id
-    assert "protection" not in keepstep("logs", "-f", job).stderr
+    followed = keepstep("logs", "-f", job)
+    assert followed.returncode == 0
+    assert "protection" not in followed.stderr
 
 
 def test_an_ended_job_still_shows_its_protection(server: Running) -> None:

@@ -18,7 +18,7 @@ import pytest
 from tests.accelerators.devices import PROGRAMS, SIMULATED, skip_without_compiler
 from tests.cluster.conftest import Job, Server, kill, wait_for, weights_hash
 from tests.cluster.disturbing import kill_nodes_of
-from tests.keepstep.warm import Warm
+from tests.keepstep.warm import WarmLauncher
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 DEVICES = SIMULATED | {"SIMULATED_DEVICES": "0,1,2,3", "ACCELERATE_USE_CPU": "false"}
@@ -46,7 +46,7 @@ def wait_until_held(job: Job, step: int) -> None:
 
 def train_undisturbed(script: str, home: Path) -> str:
     """Return the weights of a run that has no server, no snapshots and no kills."""
-    with closing(Warm(home, str(JOBS / script), **DEVICES)) as plain:
+    with closing(WarmLauncher(home, str(JOBS / script), **DEVICES)) as plain:
         plain.run(None, 2, "", [0, 0])
         (digest,) = re.findall(r"^weights=(\w+)$", plain.text(0), re.M)
     return digest

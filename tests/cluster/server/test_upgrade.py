@@ -1,4 +1,4 @@
-"""A job that the last release has suspended continues in this version."""
+"""A job that a release has suspended continues in this version."""
 
 from __future__ import annotations
 
@@ -21,11 +21,14 @@ def final_weights(job: Job, scratch: Path) -> dict[str, Any]:
     return load_file(keepstep.load(checkpoint).export(scratch / job.id))
 
 
-def test_a_suspended_job_of_the_last_release_ends_with_the_weights_of_its_twin(tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    "release", [RELEASES[0], *(pytest.param(later, marks=pytest.mark.exhaustive) for later in RELEASES[1:])], ids=lambda folder: folder.name
+)
+def test_a_suspended_job_of_a_release_ends_with_the_weights_of_its_twin(release: Path, tmp_path: Path) -> None:
     state = tmp_path / "state"
     state.mkdir(mode=0o700)
-    shutil.copytree(RELEASES[-1] / "storage", state / "storage")
-    shutil.copy(RELEASES[-1] / "backup.db", state / "keepstep.db")
+    shutil.copytree(release / "storage", state / "storage")
+    shutil.copy(release / "backup.db", state / "keepstep.db")
     with running_server(state, nodes=1, KEEPSTEP_SECRETS_KEY=KEY) as server:
         job, twin = (Job(server, server.get(f"/jobs/{name}")["id"]) for name in ("suspended", "finished"))
         (job.home / "work" / "hurry").touch()

@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Any
 
 from keepstep.snapshot.slots import list_snapshots
-from tests.keepstep.warm import Warm
+from tests.keepstep.warm import WarmLauncher
 
 
 def final_weights(output: dict[str, str]) -> tuple[str, ...]:
@@ -27,7 +27,9 @@ def training_lines(output: dict[str, str]) -> dict[str, str]:
     return {key: rest for key, rest in output.items() if key.startswith(("step=", "weights="))}
 
 
-def assert_exact_resume(warm: Warm, shm: Path, ranks: int, steps: int, program: str, kills: dict[int, int], **variables: str) -> Any:
+def assert_exact_resume(
+    warm: WarmLauncher, shm: Path, ranks: int, steps: int, program: str, kills: dict[int, int], **variables: str
+) -> Any:
     """Runs with a kill after each step of ``kills``, which says where training then goes on; asserts that all lines are those of the
     uninterrupted run, which are given."""
     command = program.replace("STEPS", str(steps))

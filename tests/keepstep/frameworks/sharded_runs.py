@@ -16,12 +16,12 @@ from keepstep.protocol.verification import read_sketches
 from keepstep.snapshot.slots import list_snapshots
 from tests.keepstep.frameworks.exact_resume import newest_complete_step, step_lines
 from tests.keepstep.local_runs import assert_verified, store_checkpoint
-from tests.keepstep.warm import Warm
+from tests.keepstep.warm import WarmLauncher
 
 
 @dataclass
 class ShardedRuns:
-    launcher: Warm
+    launcher: WarmLauncher
     shm: Path
     out: Path
     program: str

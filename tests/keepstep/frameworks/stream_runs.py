@@ -6,10 +6,10 @@ from pathlib import Path
 
 from keepstep.protocol.notes import read_notes
 from tests.keepstep.frameworks.exact_resume import newest_complete_step, training_lines
-from tests.keepstep.warm import Warm
+from tests.keepstep.warm import WarmLauncher
 
 
-def reads_of_exact_restart(warm: Warm, shm: Path, folder: Path, ranks: int, args: str, kills: list[int]) -> int:
+def reads_of_exact_restart(warm: WarmLauncher, shm: Path, folder: Path, ranks: int, args: str, kills: list[int]) -> int:
     """Assert that the kills change no batch and cause no warning. Return the reads between the first kill and the second."""
     command, reads, restore = f"train_streams.py {kills[-1] + 6} {args}", [], None
     variables = {"CWD": str(folder), "TORCHELASTIC_RUN_ID": "test", "KEEPSTEP_JOB_ID": "test"}

@@ -10,7 +10,7 @@ import pytest
 from keepstep.protocol.report import StepTimes
 from keepstep.protocol.status_page import StatusPage
 from orchestrator.jobs.rules.insights.bottleneck import BottleneckVerdict
-from tests.keepstep.warm import Warm
+from tests.keepstep.warm import WarmLauncher
 from tests.orchestrator.bottlenecks import bottleneck_for
 
 pytestmark = pytest.mark.exhaustive
@@ -41,7 +41,7 @@ def verdict(shm: Path, ranks: int, framework: str = "pytorch") -> BottleneckVerd
     ],
 )
 def test_the_verdict_names_the_bottleneck_of_pytorch_ranks(
-    warm: Warm, shm: Path, arguments: str, ranks: int, kind: str, rank: int | None
+    warm: WarmLauncher, shm: Path, arguments: str, ranks: int, kind: str, rank: int | None
 ) -> None:
     warm.run(shm, ranks, f"train_bound.py {arguments}", [0] * ranks, KEEPSTEP_SNAPSHOT_EVERY="1" if kind == "checkpoint" else "1000")
     found = verdict(shm, ranks)
@@ -49,7 +49,7 @@ def test_the_verdict_names_the_bottleneck_of_pytorch_ranks(
 
 
 @pytest.mark.parametrize(("devices", "otherwise"), [("1", "compute"), ("2", "unknown")])
-def test_the_verdict_names_the_bottleneck_of_a_keras_fit(warm_tensorflow: Warm, shm: Path, devices: str, otherwise: str) -> None:
+def test_the_verdict_names_the_bottleneck_of_a_keras_fit(warm_tensorflow: WarmLauncher, shm: Path, devices: str, otherwise: str) -> None:
     (output,) = warm_tensorflow.run(shm, 1, "fit_bound.py", [0], KEEPSTEP_DEVICES=devices)
     printed = {key: text for key, text in output.items() if key.startswith("bound=")}
     times = {bound.removeprefix("bound="): StepTimes(**json.loads(text)) for bound, text in printed.items()}

@@ -12,7 +12,7 @@ from keepstep.run.errors import read_error
 from orchestrator.jobs.spec.job_spec import JobSpec
 from tests.accelerators.devices import PROGRAMS
 from tests.accelerators.gpu_jobs import GIVEN_TWO, build_driver, ends_of
-from tests.keepstep.warm import Warm
+from tests.keepstep.warm import WarmLauncher
 from tests.workers.make import ended
 from workers.contract.secrets import Secrets
 from workers.policy.diagnosis.verdict import judge_failure
@@ -28,7 +28,7 @@ def driver(tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
     return build_driver(tmp_path_factory.mktemp("driver"))
 
 
-def verdict_on(launcher: Warm) -> tuple[str, str]:
+def verdict_on(launcher: WarmLauncher) -> tuple[str, str]:
     last_line = next(line for line in launcher.text(0).splitlines() if "GpusMissing: " in line)
     verdict = judge_failure([ended(0, 1, error=read_error(launcher.home / "error-0.json"))])
     return verdict.cause, last_line
@@ -50,7 +50,7 @@ def verdict_on(launcher: Warm) -> tuple[str, str]:
     ],
 )
 def test_missing_gpus_count_as_hardware_only_if_the_driver_fails(
-    warm: Warm, shm: Path, driver: dict[str, str], how: str, variables: dict[str, str], cause: str, words: str
+    warm: WarmLauncher, shm: Path, driver: dict[str, str], how: str, variables: dict[str, str], cause: str, words: str
 ) -> None:
     if not variables.get("LD_LIBRARY_PATH", True) and os.path.exists("/dev/nvidiactl"):
         pytest.skip("this machine has a driver")
@@ -59,24 +59,24 @@ def test_missing_gpus_count_as_hardware_only_if_the_driver_fails(
     assert (found, words in line) == (cause, True), line
 
 
-def test_a_script_may_hide_all_gpus(warm: Warm, shm: Path, driver: dict[str, str]) -> None:
+def test_a_script_may_hide_all_gpus(warm: WarmLauncher, shm: Path, driver: dict[str, str]) -> None:
     assert warm.run(shm, 1, f"{USE_GPUS} keepstep", [0], **GIVEN_TWO | driver | DRIVER_NOT_READY, CHOSEN="")[0]["device="] == "cpu"
 
 
-def test_tensorflow_does_not_fall_back(warm_tensorflow: Warm, shm: Path, driver: dict[str, str]) -> None:
+def test_tensorflow_does_not_fall_back(warm_tensorflow: WarmLauncher, shm: Path, driver: dict[str, str]) -> None:
     warm_tensorflow.run(shm, 1, f"{USE_GPUS} keepstep", [1], **GIVEN_TWO | driver | DRIVER_NOT_READY, KEEPSTEP_FRAMEWORK="tensorflow")
     assert verdict_on(warm_tensorflow)[0] == "hardware"
 
 
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("trainer", ["lightning", "transformers"])
-def test_trainers_do_not_fall_back(warm_trainers: Warm, shm: Path, driver: dict[str, str], trainer: str) -> None:
+def test_trainers_do_not_fall_back(warm_trainers: WarmLauncher, shm: Path, driver: dict[str, str], trainer: str) -> None:
     warm_trainers.run(shm, 1, f"{USE_GPUS} {trainer}", [1], **GIVEN_TWO | driver | DRIVER_NOT_READY)
     assert verdict_on(warm_trainers)[0] == "hardware"
 
 
 def test_jax_does_not_fall_back(tmp_path: Path, shm: Path, driver: dict[str, str]) -> None:
-    with closing(Warm(tmp_path, framework="jax", JAX_PLATFORMS="", **GIVEN_TWO | driver | DRIVER_NOT_READY)) as launcher:
+    with closing(WarmLauncher(tmp_path, framework="jax", JAX_PLATFORMS="", **GIVEN_TWO | driver | DRIVER_NOT_READY)) as launcher:
         launcher.run(shm, 1, f"{USE_GPUS} jax", [1])
         assert verdict_on(launcher)[0] == "hardware"
         launcher.run(shm, 1, f"{USE_GPUS} jax cpu", [0])

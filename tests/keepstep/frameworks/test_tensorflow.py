@@ -13,7 +13,7 @@ from keepstep.protocol.notes import read_notes
 from tests.keepstep.frameworks.exact_resume import final_weights, newest_complete_step, step_lines
 from tests.keepstep.group import run_without_launcher
 from tests.keepstep.restored import read_snapshot
-from tests.keepstep.warm import Warm
+from tests.keepstep.warm import WarmLauncher
 from workers.checkpoint.catalog import stage_checkpoint
 from workers.checkpoint.writer import commit_checkpoint, write_share
 
@@ -23,12 +23,12 @@ Train = Callable[..., list[dict[str, str]]]
 
 
 @pytest.fixture
-def launcher(warm_tensorflow: Warm) -> Warm:
+def launcher(warm_tensorflow: WarmLauncher) -> WarmLauncher:
     return warm_tensorflow
 
 
 @pytest.fixture
-def train(launcher: Warm, shm: Path) -> Train:
+def train(launcher: WarmLauncher, shm: Path) -> Train:
     def run(args: str, ranks: int = 2, code: int = 0, step: int = 0, staged: str | None = None, **env: str) -> list[dict[str, str]]:
         restore = {"step": step, "source": "storage" if staged else "memory", "staged": staged} if step else None
         env = {"KEEPSTEP_STRATEGY": "multi_worker_mirrored" if ranks > 1 or staged else "mirrored", "KEEPSTEP_DEVICES": "2"} | env
@@ -48,12 +48,12 @@ def assert_exact(train: Train, args: str, ranks: int) -> list[dict[str, str]]:
 
 
 @pytest.mark.parametrize(("gpus", "implementation"), [(1, "AUTO"), (2, "NCCL")])
-def test_workers_with_their_own_gpus_use_nccl(launcher: Warm, shm: Path, gpus: int, implementation: str) -> None:
+def test_workers_with_their_own_gpus_use_nccl(launcher: WarmLauncher, shm: Path, gpus: int, implementation: str) -> None:
     ranks = launcher.run(shm, 2, f"tensorflow_with_gpus.py {gpus}", [0, 0], KEEPSTEP_STRATEGY="multi_worker_mirrored")
     assert [(rank["implementation="], rank["sum="]) for rank in ranks] == [(implementation, "2")] * 2
 
 
-def test_the_launcher_has_no_threads_that_a_fork_would_lose(launcher: Warm) -> None:
+def test_the_launcher_has_no_threads_that_a_fork_would_lose(launcher: WarmLauncher) -> None:
     names = [path.read_text().strip() for path in Path(f"/proc/{launcher.process.pid}/task").glob("*/comm")]
     assert len([name for name in names if name != "jemalloc_bg_thd"]) == 1, names  # pyarrow's allocator handles forks
 
@@ -85,7 +85,7 @@ def test_other_combinations_resume(train: Train, args: str, ranks: int) -> None:
     assert_exact(train, args, ranks)
 
 
-def test_workers_stop_after_the_same_step_and_fewer_may_continue(train: Train, launcher: Warm, shm: Path, tmp_path: Path) -> None:
+def test_workers_stop_after_the_same_step_and_fewer_may_continue(train: Train, launcher: WarmLauncher, shm: Path, tmp_path: Path) -> None:
     stopped = train("tf_keras fit elastic watched stop:4", KEEPSTEP_SNAPSHOT_EVERY="100")
     assert ([len(step_lines(output)) for output in stopped], newest_complete_step(shm, 2)) == ([6, 6], 6)
     share = write_share(shm, str(tmp_path), 6, 1, launcher.generation, 0, 1, [0, 1])
@@ -97,7 +97,7 @@ def test_workers_stop_after_the_same_step_and_fewer_may_continue(train: Train, l
     assert list(step_lines(alone)) == [f"step={step}" for step in range(7, 13)]
 
 
-def test_another_number_of_devices_continues_at_the_same_batch_and_says_so(train: Train, launcher: Warm) -> None:
+def test_another_number_of_devices_continues_at_the_same_batch_and_says_so(train: Train, launcher: WarmLauncher) -> None:
     train("keras fit kill:10", 1, -9)
     assert list(step_lines(train("keras fit", 1, step=9, KEEPSTEP_DEVICES="1")[0])) == ["step=10", "step=11", "step=12"]
     assert launcher.text(0).count("Resuming the state of 2 devices with 1") == 1
@@ -111,12 +111,14 @@ def test_another_number_of_devices_continues_at_the_same_batch_and_says_so(train
         ("keras loop unbuilt", 1, "Call optimizer.build(model.trainable_variables)"),
     ],
 )
-def test_what_cannot_work_is_explained_before_the_first_step(train: Train, launcher: Warm, args: str, ranks: int, remedy: str) -> None:
+def test_what_cannot_work_is_explained_before_the_first_step(
+    train: Train, launcher: WarmLauncher, args: str, ranks: int, remedy: str
+) -> None:
     assert step_lines(train(args, ranks, code=1)[0]) == {}
     assert remedy in launcher.text(0)
 
 
-def test_the_single_process_tests_in_keras_state_pass(launcher: Warm, tmp_path: Path) -> None:
+def test_the_single_process_tests_in_keras_state_pass(launcher: WarmLauncher, tmp_path: Path) -> None:
     launcher.alone("keras_state.py", tmp_path, PYTEST_DISABLE_PLUGIN_AUTOLOAD="1")
 
 
@@ -125,7 +127,7 @@ GROUPS = ("each_input and tf_keras", "each_input and not tf_keras", "initial_epo
 
 
 @pytest.mark.parametrize("cases", GROUPS)
-def test_a_fit_continues_inside_the_epoch_of_its_own_data(launcher: Warm, tmp_path: Path, cases: str) -> None:
+def test_a_fit_continues_inside_the_epoch_of_its_own_data(launcher: WarmLauncher, tmp_path: Path, cases: str) -> None:
     launcher.alone("keras_inputs.py", tmp_path, PYTEST_DISABLE_PLUGIN_AUTOLOAD="1", CASES=cases)
 
 

@@ -12,7 +12,7 @@ import pytest
 from keepstep.protocol.report import StepTimes
 from keepstep.protocol.status_page import StatusPage
 from keepstep.protocol.trial_facts import FACTS_MARK, read_facts
-from tests.keepstep.warm import Warm
+from tests.keepstep.warm import WarmLauncher
 
 pytestmark = pytest.mark.slow
 
@@ -22,12 +22,12 @@ SHORT_WAIT, LONG_WAIT = (0.0, 0.3), (0.5, 1.0)  # shares of a step
 
 
 @pytest.fixture(scope="module")
-def warm_jax(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Warm]:
-    with closing(Warm(tmp_path_factory.mktemp("jax"), framework="jax")) as made:
+def warm_jax(tmp_path_factory: pytest.TempPathFactory) -> Iterator[WarmLauncher]:
+    with closing(WarmLauncher(tmp_path_factory.mktemp("jax"), framework="jax")) as made:
         yield made
 
 
-def trial(warm: Warm, shm: Path, ranks: int, command: str, steps: int, **variables: str) -> list[StepTimes]:
+def trial(warm: WarmLauncher, shm: Path, ranks: int, command: str, steps: int, **variables: str) -> list[StepTimes]:
     spec = json.dumps({"last_step": steps, "seed": 0, "fp32": False})
     warm.run(shm, ranks, command, [0] * ranks, KEEPSTEP_TRIAL=spec, KEEPSTEP_SNAPSHOT_EVERY="auto", **variables)
     return [times_of(shm, rank) for rank in range(ranks)]
@@ -65,7 +65,7 @@ def assert_shares(times: list[StepTimes], *expected: tuple[float, float]) -> Non
     ],
 )
 def test_a_pytorch_trial_logs_its_gradient_size_and_global_batch(
-    warm: Warm, shm: Path, arguments: str, ranks: int, gradient_bytes: int | None, global_batch: int | None
+    warm: WarmLauncher, shm: Path, arguments: str, ranks: int, gradient_bytes: int | None, global_batch: int | None
 ) -> None:
     trial(warm, shm, ranks, f"torch_measured.py {arguments} nothing", 5)
     facts = read_facts(warm.text(0))
@@ -77,7 +77,7 @@ def test_a_pytorch_trial_logs_its_gradient_size_and_global_batch(
 
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("wrapper", ["fsdp1", "fsdp2"])
-def test_fsdp_shows_who_waits(warm: Warm, shm: Path, wrapper: str) -> None:
+def test_fsdp_shows_who_waits(warm: WarmLauncher, shm: Path, wrapper: str) -> None:
     assert_shares(trial(warm, shm, 2, f"torch_measured.py {wrapper} loader rank-1", 12), LONG_WAIT, SHORT_WAIT)
 
 

@@ -8,14 +8,14 @@ import pytest
 
 from keepstep.protocol.notes import read_notes
 from tests.keepstep.frameworks.exact_resume import newest_complete_step
-from tests.keepstep.warm import Warm
+from tests.keepstep.warm import WarmLauncher
 
 TWO_DEVICES = {"KEEPSTEP_FRAMEWORK": "tensorflow", "KEEPSTEP_STRATEGY": "mirrored", "KEEPSTEP_DEVICES": "2"}
 # In the middle of an epoch, in ``on_epoch_end``, and in the second fit.
 FAULTS = ["batch:6", "epoch:1:1", "stop:10", "epoch:2:0", "batch:22"]
 
 
-def train_through(launcher: Warm, home: Path, faults: list[str]) -> dict[str, str]:
+def train_through(launcher: WarmLauncher, home: Path, faults: list[str]) -> dict[str, str]:
     """Train with a restart after each fault. Return the newest value of each line that the script prints."""
     home.mkdir()
     lines, restore = {}, None
@@ -28,7 +28,7 @@ def train_through(launcher: Warm, home: Path, faults: list[str]) -> dict[str, st
 
 
 @pytest.mark.exhaustive
-def test_faults_in_two_fits_change_no_weight_log_or_attribute(warm_tensorflow: Warm, shm: Path) -> None:
+def test_faults_in_two_fits_change_no_weight_log_or_attribute(warm_tensorflow: WarmLauncher, shm: Path) -> None:
     undisturbed = train_through(warm_tensorflow, shm / "undisturbed", [])
     resumed = train_through(warm_tensorflow, shm / "resumed", FAULTS)
 

@@ -10,7 +10,7 @@ import pytest
 
 from keepstep.protocol.node_files import NodeFiles
 from keepstep.protocol.notes import read_notes
-from tests.keepstep.warm import Warm
+from tests.keepstep.warm import WarmLauncher
 
 pytestmark = pytest.mark.slow
 exhaustive = pytest.mark.exhaustive
@@ -18,7 +18,7 @@ exhaustive = pytest.mark.exhaustive
 
 @dataclass
 class Job:
-    launcher: Warm
+    launcher: WarmLauncher
     shm: Path
     folder: Path
     ranks: int = 1
@@ -49,7 +49,7 @@ def results(outputs: list[dict[str, str]]) -> list[tuple[str, str | None]]:
 
 
 @pytest.fixture
-def job(warm_trainers: Warm, shm: Path, tmp_path: Path) -> Job:
+def job(warm_trainers: WarmLauncher, shm: Path, tmp_path: Path) -> Job:
     return Job(warm_trainers, shm, tmp_path)
 
 

@@ -11,7 +11,7 @@ import pytest
 from keepstep.protocol.status_page import StatusPage
 from tests.keepstep.local_runs import note_texts, staged, store_checkpoint
 from tests.keepstep.shrinking import assert_same_training
-from tests.keepstep.warm import Warm
+from tests.keepstep.warm import WarmLauncher
 
 pytestmark = pytest.mark.slow
 exhaustive = pytest.mark.exhaustive
@@ -19,7 +19,7 @@ exhaustive = pytest.mark.exhaustive
 
 @dataclass
 class ShrinkingJob:
-    launcher: Warm
+    launcher: WarmLauncher
     shm: Path
     work: Path
     node_counts: list[int] = field(default_factory=lambda: [2, 1])  # each node has one rank
@@ -49,7 +49,7 @@ class ShrinkingJob:
 
 
 @pytest.fixture
-def job(warm_trainers: Warm, shm: Path, tmp_path: Path) -> ShrinkingJob:
+def job(warm_trainers: WarmLauncher, shm: Path, tmp_path: Path) -> ShrinkingJob:
     return ShrinkingJob(warm_trainers, shm, tmp_path)
 
 

@@ -13,7 +13,7 @@ from keepstep.protocol.status_page import StatusPage
 from keepstep.snapshot.slots import pinned_steps
 from tests.keepstep.frameworks.exact_resume import step_lines
 from tests.keepstep.local_runs import store_checkpoint
-from tests.keepstep.warm import Warm
+from tests.keepstep.warm import WarmLauncher
 from workers.checkpoint.catalog import stage_checkpoint
 
 pytestmark = pytest.mark.slow
@@ -22,7 +22,7 @@ both_libraries = pytest.mark.parametrize("library", ["lightning", "transformers"
 
 @dataclass
 class Script:
-    launcher: Warm
+    launcher: WarmLauncher
     shm: Path
     out: Path
     job: str = ""
@@ -63,7 +63,7 @@ def results(outputs: list[dict[str, str]]) -> list[str]:
 
 
 @pytest.fixture
-def script(warm_trainers: Warm, shm: Path, tmp_path: Path) -> Script:
+def script(warm_trainers: WarmLauncher, shm: Path, tmp_path: Path) -> Script:
     return Script(warm_trainers, shm, tmp_path)
 
 

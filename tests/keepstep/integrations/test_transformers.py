@@ -13,7 +13,7 @@ import pytest
 from keepstep.protocol.node_files import NodeFiles
 from keepstep.protocol.notes import read_notes
 from keepstep.protocol.status_page import StatusPage
-from tests.keepstep.warm import Warm
+from tests.keepstep.warm import WarmLauncher
 
 pytestmark = pytest.mark.slow
 exhaustive = pytest.mark.exhaustive
@@ -21,7 +21,7 @@ exhaustive = pytest.mark.exhaustive
 
 @dataclass
 class Job:
-    launcher: Warm
+    launcher: WarmLauncher
     shm: Path
     home: Path
     ranks: int = 1
@@ -48,7 +48,7 @@ class Job:
 
 
 @pytest.fixture
-def job(warm_trainers: Warm, shm: Path, tmp_path: Path) -> Job:
+def job(warm_trainers: WarmLauncher, shm: Path, tmp_path: Path) -> Job:
     return Job(warm_trainers, shm, tmp_path)
 
 

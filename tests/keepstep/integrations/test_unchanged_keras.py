@@ -13,7 +13,7 @@ from keepstep.protocol.notes import read_notes
 from keepstep.protocol.status_page import StatusPage
 from tests.keepstep.frameworks.exact_resume import newest_complete_step
 from tests.keepstep.local_runs import read_verifications
-from tests.keepstep.warm import Warm
+from tests.keepstep.warm import WarmLauncher
 
 pytestmark = pytest.mark.exhaustive
 
@@ -21,7 +21,7 @@ Train = Callable[..., tuple[list[int], str | None]]
 
 
 @pytest.fixture
-def train(warm_tensorflow: Warm, shm: Path, tmp_path: Path) -> Train:
+def train(warm_tensorflow: WarmLauncher, shm: Path, tmp_path: Path) -> Train:
     def run(args: str, step: int = 0, **env: str) -> tuple[list[int], str | None]:
         """Return the epochs that began, and the result."""
         restore = {"step": step, "source": "memory"} if step else None

@@ -7,23 +7,23 @@ from pathlib import Path
 
 import pytest
 
-from tests.keepstep.launcher.launcher_process import Launched
+from tests.keepstep.launcher.launcher_process import LauncherProcess
 
 
 @pytest.fixture(scope="module")
-def launcher(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Launched]:
-    made = Launched(tmp_path_factory.mktemp("launcher"), ["python", "case.py", "--name", "a b", "", "ü", "\udcff"])
+def launcher(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LauncherProcess]:
+    made = LauncherProcess(tmp_path_factory.mktemp("launcher"), ["python", "case.py", "--name", "a b", "", "ü", "\udcff"])
     yield made
     made.close()
 
 
 @pytest.fixture
-def launch(tmp_path: Path) -> Iterator[Callable[..., Launched]]:
+def launch(tmp_path: Path) -> Iterator[Callable[..., LauncherProcess]]:
     """A launcher with a command of its own, and with files in its working directory."""
-    made: list[Launched] = []
+    made: list[LauncherProcess] = []
 
-    def one(command: list[str], **more: dict[str, str]) -> Launched:
-        made.append(Launched(tmp_path, command, **more))
+    def one(command: list[str], **more: dict[str, str]) -> LauncherProcess:
+        made.append(LauncherProcess(tmp_path, command, **more))
         return made[-1]
 
     yield one

@@ -92,7 +92,7 @@ if case == "zombies": [os._exit(0) for _ in range(50) if os.fork() == 0]
 '''
 
 
-class Launched:
+class LauncherProcess:
     """A launcher with its socket. ``wait_for_exit`` waits for the end of a rank."""
 
     def __init__(self, home: Path, command: list[str], files: dict[str, str] | None = None, framework: str = "plain") -> None:

@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 
-from tests.keepstep.launcher.launcher_process import Launched
+from tests.keepstep.launcher.launcher_process import LauncherProcess
 
 PORTRAIT = Path(__file__).with_name("portrait.py")
 GUIDE = Path(__file__).parents[3] / "docs" / "reference/ranks.md"
@@ -56,7 +56,9 @@ def run_without_keepstep(command: list[str], folder: Path, env: dict[str, str]) 
     ],
 )
 @pytest.mark.usefixtures("blocked_and_ignored_signals")
-def test_a_rank_sees_what_a_new_process_sees(launch: Callable[[list[str]], Launched], options: list[str], differences: set[str]) -> None:
+def test_a_rank_sees_what_a_new_process_sees(
+    launch: Callable[[list[str]], LauncherProcess], options: list[str], differences: set[str]
+) -> None:
     command = [sys.executable, *options, "portrait" if "-m" in options else "portrait.py", "--name", "a b"]
     launcher = launch(command)
     shutil.copy(PORTRAIT, launcher.work)

@@ -12,7 +12,7 @@ import pytest
 from keepstep.launcher.command.program import parse_python
 from keepstep.protocol.status_page import StatusPage
 from keepstep.run.errors import TRACEBACK_BYTES
-from tests.keepstep.launcher.launcher_process import Launched
+from tests.keepstep.launcher.launcher_process import LauncherProcess
 
 
 @pytest.mark.parametrize(
@@ -34,12 +34,12 @@ from tests.keepstep.launcher.launcher_process import Launched
         ("clean", 0, "[]\n"),
     ],
 )
-def test_a_script_ends_as_in_a_plain_interpreter(launcher: Launched, case: str, code: int, printed: str) -> None:
+def test_a_script_ends_as_in_a_plain_interpreter(launcher: LauncherProcess, case: str, code: int, printed: str) -> None:
     assert launcher.run(case) == (code, printed)
     assert launcher.error() is None
 
 
-def test_a_rank_gets_its_working_directory_session_and_status_page(launcher: Launched) -> None:
+def test_a_rank_gets_its_working_directory_session_and_status_page(launcher: LauncherProcess) -> None:
     code, printed = launcher.run("place")
     assert (code, printed) == (0, f"True True {launcher.next - 1}\n")
     status_page = StatusPage.open(launcher.shm / f"board-{launcher.next - 1}").read()
@@ -58,7 +58,7 @@ def test_a_rank_gets_its_working_directory_session_and_status_page(launcher: Lau
         ("long", "ValueError", "x" * 4096, "case.py:"),
     ],
 )
-def test_an_exception_is_left_as_text(launcher: Launched, case: str, type: str, message: str, in_place: str) -> None:
+def test_an_exception_is_left_as_text(launcher: LauncherProcess, case: str, type: str, message: str, in_place: str) -> None:
     code, printed = launcher.run(case)
     error = launcher.error()
     assert code == 1
@@ -70,7 +70,7 @@ def test_an_exception_is_left_as_text(launcher: Launched, case: str, type: str, 
     assert not (launcher.shm / f"error-{launcher.next - 1}.new").exists()
 
 
-def test_a_traceback_shows_the_users_frames_only(launcher: Launched) -> None:
+def test_a_traceback_shows_the_users_frames_only(launcher: LauncherProcess) -> None:
     _, printed = launcher.run("raise")
     error = launcher.error()
     assert error is not None
@@ -79,14 +79,14 @@ def test_a_traceback_shows_the_users_frames_only(launcher: Launched) -> None:
     assert StatusPage.open(launcher.shm / f"board-{launcher.next - 1}").read().failed_at is not None
 
 
-def test_an_exception_in_a_child_that_the_script_forked_is_not_the_ranks(launcher: Launched) -> None:
+def test_an_exception_in_a_child_that_the_script_forked_is_not_the_ranks(launcher: LauncherProcess) -> None:
     code, printed = launcher.run("forked")
     assert (code, printed.splitlines()[-2:]) == (0, ["ValueError: of the child", "1"])
     assert launcher.error() is None
     assert StatusPage.open(launcher.shm / f"board-{launcher.next - 1}").read().failed_at is None
 
 
-def test_an_interrupt_is_recognized(launcher: Launched) -> None:
+def test_an_interrupt_is_recognized(launcher: LauncherProcess) -> None:
     code, _ = launcher.run("interrupt")
     error = launcher.error()
     assert error is not None
@@ -104,7 +104,7 @@ def test_an_interrupt_is_recognized(launcher: Launched) -> None:
     ],
 )
 def test_modules_and_other_programs_keep_their_arguments_output_and_exit_code(
-    launch: Callable[[list[str]], Launched], command: list[str], code: int, printed: str
+    launch: Callable[[list[str]], LauncherProcess], command: list[str], code: int, printed: str
 ) -> None:
     launcher = launch(command)
     number, _ = launcher.start("given")
@@ -121,7 +121,7 @@ def test_modules_and_other_programs_keep_their_arguments_output_and_exit_code(
     ],
 )
 def test_a_program_that_cannot_be_executed_exits_as_in_a_shell(
-    launch: Callable[[list[str]], Launched], command: list[str], code: int, type: str, words: str
+    launch: Callable[[list[str]], LauncherProcess], command: list[str], code: int, type: str, words: str
 ) -> None:
     launcher = launch(command)
     assert launcher.run() == (code, f"{words}\n")
@@ -132,7 +132,7 @@ def test_a_program_that_cannot_be_executed_exits_as_in_a_shell(
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("script", "type"), [("none.py", "FileNotFoundError"), ("bad.py", "SyntaxError")])
-def test_a_missing_or_invalid_script_leaves_an_error_report(launch: Callable[[list[str]], Launched], script: str, type: str) -> None:
+def test_a_missing_or_invalid_script_leaves_an_error_report(launch: Callable[[list[str]], LauncherProcess], script: str, type: str) -> None:
     launcher = launch(["python", script])
     (launcher.work / "bad.py").write_text("x = 1\nif True print(1)\n")
     code, printed = launcher.run()
@@ -191,7 +191,7 @@ print(workers.WHOSE, orchestrator.jobs.WHOSE, api.WHOSE, keepstep.start("plain")
 @pytest.mark.slow
 @pytest.mark.parametrize("on_path", [False, True])
 def test_a_project_may_have_packages_named_like_ours(
-    launch: Callable[..., Launched], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, on_path: bool
+    launch: Callable[..., LauncherProcess], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, on_path: bool
 ) -> None:
     """Beside the script, or on the PYTHONPATH of the job, where the launcher itself would find them too."""
     folder = tmp_path / "work" / ("lib" if on_path else "")

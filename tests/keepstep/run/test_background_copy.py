@@ -9,14 +9,14 @@ import pytest
 from keepstep.protocol.rank_config import BadEnvironment, background_bytes
 from keepstep.snapshot.slots import list_snapshots
 from tests.keepstep.local_runs import note_texts
-from tests.keepstep.warm import Warm
+from tests.keepstep.warm import WarmLauncher
 
 pytestmark = pytest.mark.slow
 
 ALL_STEPS = "1 2 3 4 5 6"
 
 
-def train(warm: Warm, shm: Path, arguments: str, ranks: int = 1, code: int = 0, step: int = 0, **variables: str) -> dict[str, str]:
+def train(warm: WarmLauncher, shm: Path, arguments: str, ranks: int = 1, code: int = 0, step: int = 0, **variables: str) -> dict[str, str]:
     """Return the last rank's output. "kept=" lists the steps with a correct snapshot, and "threads=" those that a thread copied."""
     restore = {"step": step, "source": "memory", "staged": None} if step else None
     variables = {"KEEPSTEP_BACKGROUND_MB": "0"} | variables
@@ -37,14 +37,14 @@ def warning(shm: Path) -> str:
         ("compiled", 1),
     ],
 )
-def test_the_update_waits_for_the_copy(warm: Warm, shm: Path, how: str, ranks: int) -> None:
+def test_the_update_waits_for_the_copy(warm: WarmLauncher, shm: Path, how: str, ranks: int) -> None:
     rank = train(warm, shm, f"{how} nothing 1", ranks)
     assert (rank["kept="], rank["threads="], warning(shm)) == (ALL_STEPS, ALL_STEPS, "")
 
 
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("how", ["ddp", "fully_shard"])
-def test_a_job_resumes_exactly_from_a_copy_in_the_background(warm: Warm, shm: Path, how: str) -> None:
+def test_a_job_resumes_exactly_from_a_copy_in_the_background(warm: WarmLauncher, shm: Path, how: str) -> None:
     whole = train(warm, shm, f"{how} nothing 1", 2)
     assert (whole["kept="], whole["threads="], warning(shm)) == (ALL_STEPS, ALL_STEPS, "")
     assert train(warm, shm, f"{how} nothing 1", 2, step=5)["weights="] == whole["weights="]
@@ -54,7 +54,7 @@ def test_a_job_resumes_exactly_from_a_copy_in_the_background(warm: Warm, shm: Pa
 @pytest.mark.parametrize(
     "change", ["data", "moment_data", "numpy", "dlpack", "replaced", "loaded", "evaluate", "free", "replay", "fork", "to_local"]
 )
-def test_an_announced_change_waits_for_the_copy(warm: Warm, shm: Path, change: str) -> None:
+def test_an_announced_change_waits_for_the_copy(warm: WarmLauncher, shm: Path, change: str) -> None:
     rank = train(warm, shm, f"{'fully_shard' if change == 'to_local' else 'plain'} {change} 4")
     assert (rank["kept="], rank["threads="], warning(shm)) == (ALL_STEPS, ALL_STEPS, "")
 
@@ -75,20 +75,20 @@ def test_an_announced_change_waits_for_the_copy(warm: Warm, shm: Path, change: s
         ("fully_shard counted 4", "model/0.weight"),
     ],
 )
-def test_any_other_change_costs_that_snapshot_and_makes_copies_block(warm: Warm, shm: Path, arguments: str, name: str) -> None:
+def test_any_other_change_costs_that_snapshot_and_makes_copies_block(warm: WarmLauncher, shm: Path, arguments: str, name: str) -> None:
     rank = train(warm, shm, arguments, KEEPSTEP_EVERY_STEPS="4" if "one_element" in arguments else "")
     assert (rank["kept="], rank["threads="]) == ("1 2 3 5 6", "1 2 3 4")
     assert warning(shm).count(f"changed {name} after run.step of step 4") == 1
     assert [one.step for one in list_snapshots(shm, [0], verify=True) if one.pinned] == ([5] if "one_element" in arguments else [])
 
 
-def test_probation_finds_a_regular_change_that_comes_after_the_copy(warm: Warm, shm: Path) -> None:
+def test_probation_finds_a_regular_change_that_comes_after_the_copy(warm: WarmLauncher, shm: Path) -> None:
     assert train(warm, shm, "plain late 0")["threads="] == "1"
     assert "changed model/0.weight after run.step of step 1" in warning(shm)
 
 
 @pytest.mark.parametrize("how", ["by_hand", pytest.param("one_graph", marks=pytest.mark.exhaustive)])
-def test_an_update_that_runs_no_hook_makes_copies_block(warm: Warm, shm: Path, how: str) -> None:
+def test_an_update_that_runs_no_hook_makes_copies_block(warm: WarmLauncher, shm: Path, how: str) -> None:
     rank = train(warm, shm, f"{how} nothing 1")
     assert rank["threads="] == "1"
     assert rank["kept="].endswith("2 3 4 5 6")
@@ -97,12 +97,12 @@ def test_an_update_that_runs_no_hook_makes_copies_block(warm: Warm, shm: Path, h
 
 @pytest.mark.exhaustive
 @pytest.mark.parametrize(("end", "code"), [("fail", 1), ("exit", 0)])
-def test_the_end_of_the_script_lets_the_copy_finish(warm: Warm, shm: Path, end: str, code: int) -> None:
+def test_the_end_of_the_script_lets_the_copy_finish(warm: WarmLauncher, shm: Path, end: str, code: int) -> None:
     train(warm, shm, f"plain {end} 4", code=code)
     assert max((one.step, one.pinned) for one in list_snapshots(shm, [0], verify=True) if one.valid) == (4, code == 0)
 
 
-def test_the_snapshot_of_a_stop_blocks(warm: Warm, shm: Path) -> None:
+def test_the_snapshot_of_a_stop_blocks(warm: WarmLauncher, shm: Path) -> None:
     rank = train(warm, shm, "plain term 4")
     assert (rank["kept="], rank["threads="]) == ("1 2 3 4 5", "1 2 3 4")
 

@@ -24,7 +24,7 @@ from keepstep.protocol.trial_facts import (
 )
 from keepstep.run.probe import measure_files, measure_network
 from keepstep.system.resource_limits import free_bytes
-from tests.keepstep.warm import Warm
+from tests.keepstep.warm import WarmLauncher
 from tests.machine_speed import limit_cpu_time
 
 
@@ -42,7 +42,7 @@ def test_the_probe_measures_files_memory_and_network_in_each_framework(
     if framework == "pytorch":
         warm = request.getfixturevalue("warm")
     else:
-        request.addfinalizer((warm := Warm(tmp_path, framework=framework)).close)
+        request.addfinalizer((warm := WarmLauncher(tmp_path, framework=framework)).close)
     warm.run(shm, ranks, "run_probe.py", [0] * ranks, KEEPSTEP_FRAMEWORK=framework, CWD=str(work), **variables)
     probe = combine_probes({rank: warm.text(rank) for rank in range(ranks)}, nodes=1)
     assert (probe.ranks, probe.nodes, probe.files, probe.total_bytes) == (ranks, 1, 1, 1000)

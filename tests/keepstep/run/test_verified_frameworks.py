@@ -8,13 +8,13 @@ import pytest
 
 from benchmarks.verification import FAULTS, SETUPS, count_verdicts
 from tests.keepstep.local_runs import assert_verified
-from tests.keepstep.warm import Warm
+from tests.keepstep.warm import WarmLauncher
 
 pytestmark = pytest.mark.exhaustive
 
 
 @pytest.mark.parametrize("way", ["fsdp", "zero"])
-def test_sharded_ranks_repeat_a_step_exactly(warm: Warm, shm: Path, way: str) -> None:
+def test_sharded_ranks_repeat_a_step_exactly(warm: WarmLauncher, shm: Path, way: str) -> None:
     warm.run(shm, 2, f"train_sharded.py 3 {way}", [0, 0])  # after a kill, the other rank might overwrite step 2
     warm.run(shm, 2, f"train_sharded.py 3 {way}", [0, 0], {"step": 2, "source": "memory"})
     assert_verified(shm, 2)

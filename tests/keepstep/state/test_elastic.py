@@ -12,7 +12,7 @@ from keepstep.protocol.notes import read_notes
 from keepstep.protocol.reasons import EventReason
 from keepstep.protocol.status_page import StatusPage
 from tests.keepstep.local_runs import staged, store_checkpoint
-from tests.keepstep.warm import Warm
+from tests.keepstep.warm import WarmLauncher
 from tests.workers.replication.ports import listening
 from workers.checkpoint.catalog import stage_checkpoint
 from workers.replication.resize_shares import PieceRelay
@@ -26,7 +26,7 @@ def samples(outputs: list[dict[str, str]], step: int) -> list[int]:
 
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("way", ["fsdp", "zero"])
-def test_two_ranks_resume_as_two_one_and_three(warm: Warm, shm: Path, tmp_path: Path, way: str) -> None:
+def test_two_ranks_resume_as_two_one_and_three(warm: WarmLauncher, shm: Path, tmp_path: Path, way: str) -> None:
     command = f"train_sharded.py STEPS {way} elastic"
     straight = warm.run(None, 2, command.replace("STEPS", "5"), [0, 0])
     warm.run(shm, 2, command.replace("STEPS", "3"), [0, 0])
@@ -59,7 +59,7 @@ RESEED_NOTICE = {1: "", 3: " New random seeds for ranks from 2 on: draw, python,
 
 
 @pytest.mark.exhaustive
-def test_a_whole_model_is_cut_and_shards_become_whole(warm: Warm, shm: Path, tmp_path: Path) -> None:
+def test_a_whole_model_is_cut_and_shards_become_whole(warm: WarmLauncher, shm: Path, tmp_path: Path) -> None:
     """One rank without sharding to two with it, and back."""
     (first,) = warm.run(shm, 1, "train_sharded.py 3 plain elastic", [0])
     folder, restore = staged(shm, store_checkpoint(shm, tmp_path / "whole", 3, 1), 3, 2)
@@ -71,7 +71,7 @@ def test_a_whole_model_is_cut_and_shards_become_whole(warm: Warm, shm: Path, tmp
 
 
 @pytest.mark.exhaustive
-def test_a_resize_is_refused_without_elastic_or_if_a_part_differs_between_ranks(warm: Warm, shm: Path, tmp_path: Path) -> None:
+def test_a_resize_is_refused_without_elastic_or_if_a_part_differs_between_ranks(warm: WarmLauncher, shm: Path, tmp_path: Path) -> None:
     warm.run(shm, 2, "train_sharded.py 3 zero", [0, 0])
     url = store_checkpoint(shm, tmp_path / "silent", 3, 2)
     words = "it was written by 2 ranks, but this job has 3; use 2 ranks, or call run.restore(..., elastic=True) in the script"
@@ -90,7 +90,7 @@ def test_a_resize_is_refused_without_elastic_or_if_a_part_differs_between_ranks(
         assert message in warm.text(0)
 
 
-def test_a_position_that_cannot_be_divided_again_refuses_a_resize(warm: Warm, shm: Path, tmp_path: Path) -> None:
+def test_a_position_that_cannot_be_divided_again_refuses_a_resize(warm: WarmLauncher, shm: Path, tmp_path: Path) -> None:
     warm.run(shm, 2, "resized.py", [0, 0])
     assert not StatusPage.open(shm / "board-0").read().elastic  # so the job waits for a node
     ((_, reason, text),) = read_notes(shm, ()).values()

@@ -16,7 +16,7 @@ from keepstep.studies.study import NoAnswerError
 from tests.keepstep.frameworks.exact_resume import assert_exact_resume
 from tests.keepstep.group import CLEAN_ENV
 from tests.keepstep.studies.made_trials import Figures, run_study
-from tests.keepstep.warm import Warm
+from tests.keepstep.warm import WarmLauncher
 
 FALLING_LOSS = {step: 4 * 0.9**step for step in range(1, 102)}
 
@@ -26,7 +26,7 @@ def trial_env(fp32: bool, seed: int = 0) -> dict[str, str]:
 
 
 @pytest.mark.exhaustive
-def test_autocast_with_a_scaler_resumes_exactly(warm: Warm, shm: Path) -> None:
+def test_autocast_with_a_scaler_resumes_exactly(warm: WarmLauncher, shm: Path) -> None:
     straight, _ = assert_exact_resume(warm, shm, 2, 14, "train_mixed.py STEPS float16", {1: 1, 6: 6, 7: 7})
     scales = [float(straight[f"step={step}"].split()[-1]) for step in range(1, 15)]
     assert scales[0] < 2**20, "the first kill must follow a skipped step"
@@ -34,7 +34,7 @@ def test_autocast_with_a_scaler_resumes_exactly(warm: Warm, shm: Path) -> None:
 
 
 @pytest.mark.slow
-def test_a_trial_is_short_seeded_and_can_force_fp32(warm: Warm) -> None:
+def test_a_trial_is_short_seeded_and_can_force_fp32(warm: WarmLauncher) -> None:
     mixed, again, other, full = (
         warm.run(None, 1, "train_mixed.py 100 bfloat16", [0], **each)[0]
         for each in (trial_env(False), trial_env(False), trial_env(False, 1), trial_env(True))

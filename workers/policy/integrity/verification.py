@@ -154,7 +154,7 @@ def judge_resume(
     )
     # An ended generation needs a verdict only for a closed incident or an ended group. Otherwise
     # the next resume replaces this one.
-    is_awaited = any(map(_lacks_verdict, group.history.incidents)) or isinstance(group.state, Ended)
+    is_awaited = _awaits_verdict(group) or isinstance(group.state, Ended)
     if not (is_known or (is_over and is_awaited) or _is_verdict_overdue(group)):
         return group
     if merged is None:
@@ -225,12 +225,12 @@ def complete_incidents(group: Group) -> Group:
     """Copy the newest resume's verdict into the incidents that it has closed."""
     if not group.resumes or _is_pending(group):
         return group
-    if not any(map(_lacks_verdict, group.history.incidents)):
+    if not _awaits_verdict(group):
         return group
     resume = group.resumes[-1]
 
     def add_verdict(incident: Incident) -> Incident:
-        if not _lacks_verdict(incident):
+        if not incident.awaits_verdict:
             return incident
         return replace(
             incident,
@@ -241,8 +241,8 @@ def complete_incidents(group: Group) -> Group:
     return group.with_history(incidents=tuple(map(add_verdict, group.history.incidents)))
 
 
-def _lacks_verdict(incident: Incident) -> bool:
-    return incident.recovered_at is not None and incident.verification is None
+def _awaits_verdict(group: Group) -> bool:
+    return any(incident.awaits_verdict for incident in group.history.incidents)
 
 
 MAX_REPEAT_SECONDS = 10.0  # for several steps. A single step may take any time

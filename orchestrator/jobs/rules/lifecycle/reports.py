@@ -64,7 +64,9 @@ def record_incidents(
         incident.key: _add_verdict(incident, report) for incident in (*previously_waiting, *changed)
     }
     decision.record(incidents=tuple(incidents.values()))
-    still_waiting = tuple(filter(_awaits_verdict, incidents.values()))[-KEPT_INCIDENTS:]
+    still_waiting = tuple(each for each in incidents.values() if each.awaits_verdict)[
+        -KEPT_INCIDENTS:
+    ]
     decision.update_attempt(intake=replace(decision.attempt.intake, awaiting_verdict=still_waiting))
 
 
@@ -101,17 +103,13 @@ def pause_if_differs(decision: JobDecision, report: GroupReport) -> None:
         decision.stop_job(Stop(StopCause.RESUME_DIFFERS))
 
 
-def _awaits_verdict(incident: Incident) -> bool:
-    return incident.recovered_at is not None and incident.verification is None
-
-
 def mark_unverified(incident: Incident, detail: str) -> Incident:
     return replace(incident, verification=Verification.UNVERIFIED, verification_detail=detail)
 
 
 def _add_verdict(incident: Incident, report: GroupReport) -> Incident:
     """Give a recovered incident its verification, if it has none and the report allows one."""
-    if not _awaits_verdict(incident):
+    if not incident.awaits_verdict:
         return incident
     if incident.attempt == report.attempt:  # the coordinator completes its own incidents
         return incident

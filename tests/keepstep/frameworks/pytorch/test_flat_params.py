@@ -9,13 +9,13 @@ import pytest
 from keepstep.snapshot.slots import pinned_steps
 from tests.keepstep.frameworks.exact_resume import step_lines
 from tests.keepstep.frameworks.sharded_runs import ShardedRuns
-from tests.keepstep.warm import Warm
+from tests.keepstep.warm import WarmLauncher
 
 pytestmark = pytest.mark.slow
 
 
 @pytest.fixture
-def runs(warm: Warm, shm: Path, tmp_path: Path) -> ShardedRuns:
+def runs(warm: WarmLauncher, shm: Path, tmp_path: Path) -> ShardedRuns:
     return ShardedRuns(warm, shm, tmp_path, "train_flat.py fsdp")
 
 

@@ -7,11 +7,11 @@ import sys
 
 import pytest
 
-from tests.keepstep.warm import Warm
+from tests.keepstep.warm import WarmLauncher
 
 
 @pytest.mark.exhaustive
-def test_late_threads_do_not_abort_the_exit(warm: Warm) -> None:
+def test_late_threads_do_not_abort_the_exit(warm: WarmLauncher) -> None:
     """Without the wait, about a third of these runs abort."""
     with subprocess.Popen([sys.executable, "-c", "while True: pass"]) as busy:
         try:

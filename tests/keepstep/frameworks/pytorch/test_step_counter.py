@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.keepstep.warm import Warm
+from tests.keepstep.warm import WarmLauncher
 from tests.workers.make import order, silent
 from workers.agent.ranks.rank_reports import StepTimeWindow
 from workers.agent.ranks.watched_rank import WatchedRank
@@ -14,7 +14,7 @@ from workers.agent.ranks.watched_rank import WatchedRank
 pytestmark = pytest.mark.slow
 
 
-def run_and_watch(warm: Warm, shm: Path, style: str) -> WatchedRank:
+def run_and_watch(warm: WarmLauncher, shm: Path, style: str) -> WatchedRank:
     """Run ``never_calls.py`` in one of its styles, and return the agent's view of the rank."""
     warm.run(shm, 1, f"never_calls.py {style}", [0])
     assert ("counting them failed" in warm.text(0)) == (style == "unusual")
@@ -33,29 +33,29 @@ def run_and_watch(warm: Warm, shm: Path, style: str) -> WatchedRank:
         ("loads", 105, 100),
     ],
 )
-def test_each_step_counts_once(warm: Warm, shm: Path, style: str, step: int | None, loaded: int | None) -> None:
+def test_each_step_counts_once(warm: WarmLauncher, shm: Path, style: str, step: int | None, loaded: int | None) -> None:
     report = run_and_watch(warm, shm, style).report
     assert (report.step, report.loaded_step, report.restored_at) == (step, loaded, None)
 
 
 @pytest.mark.parametrize(("style", "verification"), [("goes-on", "unverified"), ("new-rate", "differs"), ("loads", None)])
-def test_a_restart_compares_the_rate_of_its_first_update(warm: Warm, shm: Path, style: str, verification: str | None) -> None:
+def test_a_restart_compares_the_rate_of_its_first_update(warm: WarmLauncher, shm: Path, style: str, verification: str | None) -> None:
     run_and_watch(warm, shm, "two")
     verdict = run_and_watch(warm, shm, style).verdict
     assert (verdict and verdict.worst.verification) == verification
 
 
-def test_a_new_optimizer_is_no_sign_of_starting_over_if_the_script_has_changed_it_before(warm: Warm, shm: Path) -> None:
+def test_a_new_optimizer_is_no_sign_of_starting_over_if_the_script_has_changed_it_before(warm: WarmLauncher, shm: Path) -> None:
     run_and_watch(warm, shm, "rounds")
     assert run_and_watch(warm, shm, "two").report.loaded_step is None
 
 
-def test_an_evaluation_is_work_between_steps(warm: Warm, shm: Path) -> None:
+def test_an_evaluation_is_work_between_steps(warm: WarmLauncher, shm: Path) -> None:
     times = run_and_watch(warm, shm, "evaluates").report.times
     assert (times.steps, times.data_wait, times.between_steps > 1) == (4, None, True)
 
 
-def test_counted_steps_vanish_when_the_script_calls_start(warm: Warm, shm: Path) -> None:
+def test_counted_steps_vanish_when_the_script_calls_start(warm: WarmLauncher, shm: Path) -> None:
     rank = run_and_watch(warm, shm, "two")
     rank.status_page.attach()
     rank.read_status_page()

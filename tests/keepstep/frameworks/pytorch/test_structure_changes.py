@@ -13,11 +13,11 @@ from keepstep.protocol.reasons import EventReason
 from tests.keepstep.frameworks.exact_resume import assert_exact_resume
 from tests.keepstep.frameworks.torch_runs import torch_run
 from tests.keepstep.local_runs import plain_run, resumed_run
-from tests.keepstep.warm import Warm
+from tests.keepstep.warm import WarmLauncher
 
 
 @pytest.mark.exhaustive
-def test_a_script_that_asks_for_the_step_resumes_in_every_stage(warm: Warm, shm: Path) -> None:
+def test_a_script_that_asks_for_the_step_resumes_in_every_stage(warm: WarmLauncher, shm: Path) -> None:
     kills = {3: 3, 4: 4, 5: 5, 7: 7, 9: 9}
     straight = assert_exact_resume(warm, shm, 2, 10, "train_stages.py STEPS asks", kills)
     assert "trains=['0.weight', '0.bias', '2.weight', '2.bias']" in next(rest for key, rest in straight[0].items() if "weights=" in key)
@@ -26,7 +26,7 @@ def test_a_script_that_asks_for_the_step_resumes_in_every_stage(warm: Warm, shm:
 
 
 @pytest.mark.slow
-def test_a_script_that_ignores_the_step_is_warned_at_once(warm: Warm, shm: Path) -> None:
+def test_a_script_that_ignores_the_step_is_warned_at_once(warm: WarmLauncher, shm: Path) -> None:
     warm.run(shm, 1, "train_stages.py 8 forgets", [0])
     ((_, _, changed),) = read_notes(shm, ()).values()
     assert "model gained 0.scale; optimizer gained parameter group 1. A restart from step 5 or later will fail unless" in changed

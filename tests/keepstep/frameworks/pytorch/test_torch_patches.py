@@ -13,7 +13,7 @@ from keepstep.patches import pytorch
 from keepstep.patches.patch import LibraryPatch
 from tests.keepstep.frameworks.exact_resume import assert_exact_resume
 from tests.keepstep.local_runs import note_texts
-from tests.keepstep.warm import Warm
+from tests.keepstep.warm import WarmLauncher
 
 pytestmark = pytest.mark.slow
 
@@ -33,14 +33,14 @@ def test_patches_that_do_not_fit_only_warn(shm: Path, tmp_path: Path) -> None:
     (site := tmp_path / "site").mkdir()
     (site / "sitecustomize.py").write_text(BREAK_PATCHES.format(names=names))
     trial = json.dumps({"last_step": 3, "seed": 0, "fp32": False})
-    with closing(Warm(tmp_path, PYTHONPATH=str(site), KEEPSTEP_BACKGROUND_MB="0")) as launcher:
+    with closing(WarmLauncher(tmp_path, PYTHONPATH=str(site), KEEPSTEP_BACKGROUND_MB="0")) as launcher:
         assert_exact_resume(launcher, shm, 2, 6, "train_patched.py STEPS", {3: 3})
         launcher.run(shm, 2, "train_patched.py 6", [0, 0], KEEPSTEP_TRIAL=trial)
     assert set(re.findall(r"its patch (\S+) failed with PatchMismatch", note_texts(shm, "Misconfigured"))) == names
 
 
 @pytest.mark.exhaustive
-def test_all_optional_patches_can_be_turned_off(warm: Warm, shm: Path) -> None:
+def test_all_optional_patches_can_be_turned_off(warm: WarmLauncher, shm: Path) -> None:
     assert_exact_resume(warm, shm, 2, 6, "train_patched.py STEPS", {3: 3}, KEEPSTEP_OPTIONAL_PATCHES="0", KEEPSTEP_BACKGROUND_MB="0")
     assert not note_texts(shm, "Misconfigured")
 
@@ -56,7 +56,7 @@ c10d.init_process_group("gloo")
 """
 
 
-def test_a_torch_whose_ports_cannot_be_guarded_gets_a_warning(warm: Warm, shm: Path, tmp_path: Path) -> None:
+def test_a_torch_whose_ports_cannot_be_guarded_gets_a_warning(warm: WarmLauncher, shm: Path, tmp_path: Path) -> None:
     (script := tmp_path / "other.py").write_text(OTHER_SIGNATURE)
     warm.run(shm, 1, str(script), [0])
     assert "cannot keep other users from connecting" in note_texts(shm, "Misconfigured")
@@ -75,6 +75,6 @@ for _ in range(2):
 
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("late_rank", [0, 1])
-def test_a_second_default_group_gets_no_old_addresses(warm: Warm, shm: Path, tmp_path: Path, late_rank: int) -> None:
+def test_a_second_default_group_gets_no_old_addresses(warm: WarmLauncher, shm: Path, tmp_path: Path, late_rank: int) -> None:
     (script := tmp_path / "twice.py").write_text(JOIN_TWICE)
     warm.run(shm, 2, f"{script} {late_rank}", [0, 0])

@@ -15,7 +15,7 @@ import pytest
 from keepstep.launcher.command.program import parse_python
 from keepstep.launcher.preload.cold_start import cold_start_reason
 from keepstep.protocol.status_page import StatusPage
-from tests.keepstep.launcher.launcher_process import Launched
+from tests.keepstep.launcher.launcher_process import LauncherProcess
 
 LOADED = {name: sys.modules[name] for name in ("os", "sys", "json", "posixpath")}
 for name in ("torch", "numpy"):  # as if the launcher had loaded them; only their names matter
@@ -74,7 +74,7 @@ SHADOWING_MODULES = {
 
 @pytest.mark.parametrize("command", [["python", "own.py"], ["python", "-m", "own"], ["python", "-O", "own.py"]])
 def test_a_script_that_shadows_standard_modules_gets_its_own_and_its_error_is_reported(
-    launch: Callable[..., Launched], command: list[str]
+    launch: Callable[..., LauncherProcess], command: list[str]
 ) -> None:
     launcher = launch(
         command,
@@ -89,7 +89,7 @@ def test_a_script_that_shadows_standard_modules_gets_its_own_and_its_error_is_re
     assert StatusPage.open(launcher.shm / "board-0").read().failed_at is not None
 
 
-def test_modules_on_the_path_do_not_break_the_launcher(launch: Callable[..., Launched], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_modules_on_the_path_do_not_break_the_launcher(launch: Callable[..., LauncherProcess], monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PYTHONPATH", "lib")
     files = {"own.py": "import selectors, sys\nprint(selectors.own, sys.path[1])", "lib/selectors.py": "own = 5"}
     launcher = launch(["python", "own.py"], files=files)

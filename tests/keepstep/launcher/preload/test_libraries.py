@@ -13,7 +13,7 @@ from keepstep.launcher.command.program import PythonProgram
 from keepstep.launcher.preload.libraries import find_libraries
 from keepstep.launcher.preload.side_effects import record_environment_reads
 from keepstep.protocol.notes import read_notes
-from tests.keepstep.launcher.launcher_process import Launched
+from tests.keepstep.launcher.launcher_process import LauncherProcess
 
 
 @pytest.mark.parametrize(
@@ -93,7 +93,7 @@ JOIN = "import torch.distributed as d; d.init_process_group('gloo', store=d.Hash
 
 @pytest.mark.exhaustive
 def test_a_variable_that_an_installed_package_sets_takes_effect(
-    launch: Callable[..., Launched], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    launch: Callable[..., LauncherProcess], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (site := tmp_path / "hook/site").mkdir(parents=True)
     (site / "peft.py").write_text("import os, sys; HOME, ARGS = os.getenv('PEFT_HOME'), sys.argv[1:]")
@@ -122,7 +122,7 @@ def test_a_variable_that_an_installed_package_sets_takes_effect(
 
 
 @pytest.mark.exhaustive
-def test_a_variable_that_a_framework_reads_takes_effect(launch: Callable[..., Launched]) -> None:
+def test_a_variable_that_a_framework_reads_takes_effect(launch: Callable[..., LauncherProcess]) -> None:
     code = "import os, sys; is_warm = 'torch' in sys.modules; exec(os.environ['CASE']); print(is_warm)"
     launcher = launch(["python", "-c", code], framework="pytorch")
     threads = "os.environ['OMP_NUM_THREADS'] = '7'"
@@ -137,7 +137,7 @@ def test_a_variable_that_a_framework_reads_takes_effect(launch: Callable[..., La
 
 
 @pytest.mark.exhaustive
-def test_lightning_is_preloaded_and_knows_its_rank(launch: Callable[..., Launched]) -> None:
+def test_lightning_is_preloaded_and_knows_its_rank(launch: Callable[..., LauncherProcess]) -> None:
     code = "import sys; print('lightning' in sys.modules); import lightning as L; print(L.pytorch.utilities.rank_zero_only.rank)"
     launcher = launch(["python", "-c", code], framework="pytorch")
     assert [launcher.run(), launcher.run()] == [(0, "True\n0\n"), (0, "True\n1\n")]
@@ -152,7 +152,7 @@ UNSAFE = {
 
 @pytest.mark.exhaustive
 def test_an_unsafe_library_costs_only_its_own_import(
-    launch: Callable[..., Launched], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    launch: Callable[..., LauncherProcess], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (site := tmp_path / "hook/site").mkdir(parents=True)
     libraries = {name: code for name, (code, _) in UNSAFE.items()} | {"datasets": "import torch; torch.cuda.is_available()", "unknown": ""}
@@ -169,7 +169,7 @@ def test_an_unsafe_library_costs_only_its_own_import(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("flags", [[], pytest.param(["-O"], marks=pytest.mark.exhaustive, id="cold start")])
-def test_a_rank_draws_the_numbers_of_its_seed(launch: Callable[..., Launched], flags: list[str]) -> None:
+def test_a_rank_draws_the_numbers_of_its_seed(launch: Callable[..., LauncherProcess], flags: list[str]) -> None:
     code = "import random, numpy, torch; print(random.random(), numpy.random.rand(), torch.rand(1, dtype=float).item())"
     launcher = launch(["python", *flags, "-c", code], framework="pytorch")
     first, again, other = (launcher.run(KEEPSTEP_SEED=seed)[1].split() for seed in "112")
@@ -177,6 +177,6 @@ def test_a_rank_draws_the_numbers_of_its_seed(launch: Callable[..., Launched], f
     assert len({*first, *other}) == 6
 
 
-def test_the_runs_of_a_shell_loop_draw_different_numbers(launch: Callable[..., Launched]) -> None:
+def test_the_runs_of_a_shell_loop_draw_different_numbers(launch: Callable[..., LauncherProcess]) -> None:
     launcher = launch(["bash", "-c", f"for run in 1 2; do {sys.executable} -c 'import random; print(random.random())'; done"])
     assert len(set(launcher.run(KEEPSTEP_SEED="1")[1].split())) == 2

@@ -28,7 +28,7 @@ from keepstep.state.saved_stages import StageKey, StageSummary, find_saved_stage
 from keepstep.state.tree import StateError
 from tests.keepstep.frameworks.exact_resume import step_lines
 from tests.keepstep.local_runs import note_texts, plain_run, store_checkpoint
-from tests.keepstep.warm import Warm
+from tests.keepstep.warm import WarmLauncher
 from workers.checkpoint.catalog import stage_checkpoint
 from workers.metrics.history import SegmentStore
 from workers.metrics.recorder import MetricRecorder
@@ -289,7 +289,7 @@ def test_no_stage_follows_one_that_died(shm: Path) -> None:
 class SeedStages:
     """Runs ``train_seeds.py``, which trains one stage for each seed in its arguments."""
 
-    warm: Warm
+    warm: WarmLauncher
     shm: Path
     out: Path
 
@@ -315,7 +315,7 @@ class SeedStages:
 
 
 @pytest.fixture
-def seeds(warm: Warm, shm: Path, tmp_path: Path) -> SeedStages:
+def seeds(warm: WarmLauncher, shm: Path, tmp_path: Path) -> SeedStages:
     return SeedStages(warm, shm, tmp_path)
 
 

@@ -23,13 +23,13 @@ from keepstep.state.shards import ARRAY, SCATTERED, make_sharded_node
 from keepstep.state.tree import StateError
 from orchestrator.storage.checkpoints import stream_archive
 from tests.keepstep.local_runs import store_checkpoint
-from tests.keepstep.warm import Warm
+from tests.keepstep.warm import WarmLauncher
 from workers.checkpoint.damage import corrupt_byte
 
 pytestmark = pytest.mark.filterwarnings("error:.*differ between the ranks", "ignore:torch.distributed is disabled")
 
 
-def train_and_store(launcher: Warm, shm: Path, out: Path, how: str, ranks: int = 2, step: int = 3) -> str:
+def train_and_store(launcher: WarmLauncher, shm: Path, out: Path, how: str, ranks: int = 2, step: int = 3) -> str:
     launcher.run(shm, ranks, f"train_exported.py {how}", [0] * ranks, OUT=str(out))
     return store_checkpoint(shm, out / "storage", step, ranks)
 
@@ -54,7 +54,7 @@ def assert_both_formats(checkpoint: Any, out: Path) -> None:
 
 
 @pytest.mark.exhaustive
-def test_a_replicated_model_has_its_own_names_and_the_buffers_of_rank_0(warm: Warm, shm: Path, tmp_path: Path) -> None:
+def test_a_replicated_model_has_its_own_names_and_the_buffers_of_rank_0(warm: WarmLauncher, shm: Path, tmp_path: Path) -> None:
     checkpoint = keepstep.load(folder := train_and_store(warm, shm, tmp_path, "replicated"))
     assert (checkpoint.step, checkpoint.parts) == (3, ("model", "optimizer"))
     assert_both_formats(checkpoint, tmp_path)
@@ -75,14 +75,14 @@ def test_a_replicated_model_has_its_own_names_and_the_buffers_of_rank_0(warm: Wa
 
 
 @pytest.mark.slow
-def test_shards_are_joined(warm: Warm, shm: Path, tmp_path: Path) -> None:
+def test_shards_are_joined(warm: WarmLauncher, shm: Path, tmp_path: Path) -> None:
     checkpoint = keepstep.load(train_and_store(warm, shm, tmp_path, "sharded"))
     with pytest.warns(UserWarning, match="2 values of model differ between the ranks, such as 1.running_mean"):
         assert_both_formats(checkpoint, tmp_path)
 
 
 @pytest.mark.slow
-def test_each_stage_can_be_read(warm: Warm, shm: Path, tmp_path: Path) -> None:
+def test_each_stage_can_be_read(warm: WarmLauncher, shm: Path, tmp_path: Path) -> None:
     folder = train_and_store(warm, shm, tmp_path, "stages", ranks=1, step=6)
     assert_expected(keepstep.load(folder).read(), tmp_path, "stage2")
     assert_expected(dict(keepstep.load(folder, stage=1).items()), tmp_path, "stage1")
@@ -91,7 +91,7 @@ def test_each_stage_can_be_read(warm: Warm, shm: Path, tmp_path: Path) -> None:
 
 
 @pytest.mark.exhaustive
-def test_from_pretrained_reads_the_model_of_a_trainer(warm_trainers: Warm, shm: Path, tmp_path: Path) -> None:
+def test_from_pretrained_reads_the_model_of_a_trainer(warm_trainers: WarmLauncher, shm: Path, tmp_path: Path) -> None:
     keepstep.load(train_and_store(warm_trainers, shm, tmp_path, "transformers")).export(tmp_path / "pretrained")
     warm_trainers.alone("train_exported.py from_pretrained", tmp_path, OUT=str(tmp_path))
     assert_expected(torch.load(tmp_path / "expected-pretrained.pt"), tmp_path)

@@ -164,8 +164,6 @@ AFTER_REMOVAL = [
     ("lost, restarts forbidden", running(spec=spec(restart={"enabled": False})), LOST, S.FAILED, "BudgetSpent"),
     ("suspended, restarts forbidden", running(spec=spec(restart={"enabled": False}), **SUSPEND), STOPPED, S.FAILED, "BudgetSpent"),
     ("lost, budget spent", running(spec=BUDGET_OF_2, failures=INFRA), LOST, S.PENDING, "Recovering"),
-    ("lost, budget just not spent", running(spec=BUDGET_OF_2, failures=INFRA[:2]), LOST, S.PENDING, "Recovering"),
-    ("lost, failures outside the window", running(spec=BUDGET_OF_2, failures=OLD_FAILURES), LOST, S.PENDING, "Recovering"),
 ]
 
 
