@@ -17,7 +17,7 @@ from tests.api.conftest import Running
     ("command", "ready_text", "failed_requests", "code", "last_line"),
     [
         (["wait"], "is suspended; still waiting", 5, 3, "CANCELLED: "),  # the client tries a request four times before it gives up
-        (["events", "-f"], "Stopping", 3, 0, "Cancelled: "),
+        (["events", "-f"], "suspended the job", 3, 0, "Cancelled: "),
         (["logs", "-f"], "suspended on request", 3, 0, "CANCELLED: "),
     ],
 )

@@ -86,6 +86,9 @@ def test_a_full_storage_is_one_episode_also_across_a_restart(run: Run) -> None:
     run.wait(20)
     run.cluster.storage.full.clear()
     wait_until(run, lambda: not job(run).save_lag.overdue_since)
-    overdue, resumed = (event for event in run.store.events(run.jobs[0], 1000, None)[0] if event.reason.startswith("Saving"))
-    assert (overdue.reason, overdue.source, resumed.reason) == ("SavingOverdue", "attempt-1", "Notice")
+    events = run.store.events(run.jobs[0], 1000, None)[0]
+    (overdue,) = (event for event in events if event.reason == "SavingOverdue")
+    (resumed,) = (event for event in events if "saves its state again" in event.message)
+    assert overdue.source == "attempt-1"
+    assert resumed.at > overdue.at
     assert "Last error: " in overdue.message

@@ -134,7 +134,8 @@ def test_a_store_that_cannot_listen_says_why(run_job: Any, tmp_path: Path) -> No
     (tmp_path / "sitecustomize.py").write_text("import socket\nsocket.create_server = lambda *_, **__: open('/no/port')")
     report = run_job("", env={"PYTHONPATH": str(tmp_path)}, framework="pytorch", strategy="ddp")
     assert (report.outcome, report.reason) == ("LOST", "CannotStart")
-    assert "its rendezvous store exited at its start: FileNotFoundError" in report.message
+    assert "its rendezvous store exited at its start" in report.message
+    assert "FileNotFoundError" in report.message
 
 
 def test_a_sigterm_from_outside_does_not_finish_the_job(run_job: Any) -> None:

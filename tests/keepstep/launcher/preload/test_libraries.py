@@ -115,7 +115,7 @@ def test_a_variable_that_an_installed_package_sets_takes_effect(
         (f"{JOIN}; settings.put('PEFT_HOME'); load()", "True None", ["Misconfigured"]),
     ]:
         known = read_notes(launcher.shm, ())
-        code, output = launcher.run(case)
+        code, output = launcher.run(case, RANK="0")
         assert (code, output.splitlines()[-1]) == (0, last_line), output
         assert [reason for _, reason, _ in read_notes(launcher.shm, known).values()] == events
     assert "KeepStep" not in launcher.run("import missing")[1]  # in the traceback
