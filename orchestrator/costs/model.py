@@ -98,10 +98,6 @@ class WaitTimes:
     suspended_s: float = 0.0
     awaited_s: float = 0.0  # until the jobs in its ``after`` had ended
 
-    @property
-    def total_s(self) -> float:
-        return self.queued_s + self.suspended_s + self.awaited_s
-
 
 def add_buckets(*parts: Mapping[Bucket, float]) -> BucketAmounts:
     """Add up the amounts of each bucket. Negative amounts and rounding errors are ignored."""

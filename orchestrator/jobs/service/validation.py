@@ -35,7 +35,7 @@ from orchestrator.jobs.spec.sections import After, Resources
 from orchestrator.jobs.store.queries import JobQueries
 from orchestrator.jobs.store.sql_store import SqlStore
 from orchestrator.nodes.model.node import Node
-from orchestrator.scheduling.model import WaitExplanation, node_requirements
+from orchestrator.scheduling.model import WaitExplanation
 from orchestrator.scheduling.rules.explanations import explain_unschedulable
 from orchestrator.scheduling.rules.pool import NodePool
 from orchestrator.scheduling.rules.requests import idle_pool
@@ -62,17 +62,6 @@ class KnownNodes:
         return [
             worker for record in self._store.nodes.records().values() for worker in record.workers
         ]
-
-    def labels(self, resources: Resources) -> set[tuple[tuple[str, str], ...]]:
-        """Return the distinct sets of labels of the nodes that could run a job if they were idle.
-
-        Each node is judged alone, as for a job with 1 node. A set is a sorted tuple of pairs.
-        """
-        pool = idle_pool(self.all())
-        return {
-            tuple(sorted(pool.node(node).labels.items()))
-            for node in pool.ids(pool.large_enough_nodes(node_requirements(resources)))
-        }
 
     def explain_never_fits(self, resources: Resources) -> WaitExplanation | None:
         """Return why the nodes could never run a job, even if they were idle.

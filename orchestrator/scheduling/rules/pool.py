@@ -78,9 +78,6 @@ class NodePool:
         self.matching_nodes = cache(self._find_matching_nodes)
         self._label_groups = cache(self._group_by_labels)
 
-    def __contains__(self, node_id: str) -> bool:
-        return node_id in self._columns
-
     def node(self, node_id: str) -> NodeCapacity:
         return self.nodes[self._columns[node_id]]
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 import math
 import os
 from collections.abc import Iterator
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
@@ -22,12 +23,12 @@ from tests.api.pages.histories import add_capacity, store_events, store_trained_
 from tests.browser import NARROW, WIDE, browser, log_in, screenshots
 from tests.orchestrator import make
 from tests.orchestrator.nodes.fleet import fault
+from tests.waiting import wait_for
 from workers.contract.health import GpuUsage, HealthReport, Usage
 
 pytestmark = pytest.mark.exhaustive
 LONG_NAME = "llama_70b_continued_pretraining_lr3e4_warmup2000_seed17_final2"
 LOW_CONTRAST = Path(__file__).with_name("contrast.js").read_text()
-AWAIT_FRAME = "() => new Promise((done) => new ResizeObserver(() => done()).observe(document.body))"  # works while the clock is paused
 # Starts with all controls, and removes each one that gets the focus and shows it.
 WATCH_FOCUS = """() => {
   const controls = (document.querySelector("dialog") ?? document).querySelectorAll("a, button, input, select, textarea, summary, pre");
@@ -49,7 +50,8 @@ def find_accessibility_flaws(page: Page, name: str) -> Iterator[str]:
             yield f"{name} scrolls sideways at {width} px"
         for scheme in ("dark", "light"):
             page.emulate_media(color_scheme=scheme, reduced_motion="reduce")
-            page.evaluate(AWAIT_FRAME)  # charts take the new colors in the next frame
+            with suppress(AssertionError):  # the next line names the texts
+                wait_for("charts have taken the new colors", lambda: not page.evaluate(LOW_CONTRAST), 5)
             yield from (f"{name}, {scheme}: contrast {text}" for text in page.evaluate(LOW_CONTRAST))
     for _ in range(2 * page.evaluate(WATCH_FOCUS)):
         page.keyboard.press("Tab")

@@ -87,6 +87,19 @@ def test_from_an_empty_server_to_a_user_who_has_logged_in(team: Team, tmp_path: 
         assert keepstep(*command.split()).returncode == 0, command
 
 
+def test_user_set_changes_the_role(team: Team) -> None:
+    team.add("ann", "viewer")
+    assert as_json("user", "set", "ann", "--role", "operator")["role"] == "operator"
+
+
+def test_a_token_from_the_command_works_until_it_is_revoked(team: Team) -> None:
+    team.add("ann", "viewer")
+    token = as_json("user", "token", "add", "laptop", "--user", "ann")
+    assert keepstep("ls", KEEPSTEP_TOKEN=token["token"]).returncode == 0
+    assert keepstep("user", "token", "revoke", token["id"]).returncode == 0
+    assert keepstep("ls", KEEPSTEP_TOKEN=token["token"]).returncode == 2
+
+
 @pytest.mark.slow
 def test_the_audit_log_has_who_what_and_why_and_outlives_job_and_user(team: Team) -> None:
     ann = team.add("ann", "submitter", "vision")

@@ -10,7 +10,7 @@ import pytest
 
 from keepstep import Client
 from keepstep.client import ApiError
-from orchestrator.nodes.rules.plan import NodePlanInput, plan_nodes
+from orchestrator.nodes.rules.plan import NodePlan, NodePlanInput, plan_nodes
 from orchestrator.notifications.service import NotificationDispatcher, TargetService
 from tests.api.awkward_texts import LONG_MESSAGE, TERMINAL_ATTACK, control_characters
 from tests.api.cli.calls import in_terminal, keepstep
@@ -47,13 +47,19 @@ def test_a_job_waits_for_a_cordon_and_says_so(server: Running) -> None:
         == 1
     )
     assert metrics["keepstep_longest_wait_seconds", ()] > 0
-    assert server.http.post("/api/v1/nodes/node0/uncordon", json={"reason": "done"}).status_code == 200
+    assert keepstep("node", "uncordon", "node0", "-r", "done").returncode == 0
     server.control.reconciler.once()
     drain = server.http.post("/api/v1/nodes/node0/drain", json={"reason": "old disk"})
     assert (drain.status_code, drain.json()["status"], drain.json()["jobs"]) == (202, "draining", [job])
     history = [(event["reason"], event["message"]) for event in client.node("node0")["history"]]
     assert history == [("NodeCordoned", "new fan"), ("NodeUncordoned", "done"), ("NodeDraining", "old disk")]
     assert {event["actor"] for event in client.node("node0")["history"]} == {"127.0.0.1"}
+
+
+def test_the_command_resets_the_breaker(server: Running) -> None:
+    server.control.store.nodes.save(NodePlan(alarms={"breaker_since": 1.0}), None)
+    assert keepstep("node", "reset-breaker", "-r", "false alarm").returncode == 0
+    assert server.control.services.nodes.alarms().breaker_since is None
 
 
 @pytest.mark.slow
