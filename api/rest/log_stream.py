@@ -113,7 +113,7 @@ def describe_victims(failure: JobEvent, ranks: Collection[int]) -> JobEvent:
     first = min(ranks)
     others = f" and {len(ranks) - 1} more" if len(ranks) > 1 else ""
     message = (
-        f"Rank {first}{others} failed too. Its own log has the error: "
+        f"Rank {first}{others} stopped with an error after this failure, as is usual. To see it, "
         f"add `rank={first}` to the URL, or `--rank {first}` to `keepstep logs`."
     )
     return replace(failure, message=message, source=CONTROL)

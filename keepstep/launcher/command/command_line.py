@@ -27,6 +27,7 @@ _LITERAL_TEXT = re.compile(rf"""'[^']*'|"(?:[^"\\$`]|\\["\\])*{POSSESSIVE}"|\\."
 _SHELL_SYNTAX = re.compile(
     r"[|&;<>()$`*?{\n\r\\]|(?:^|\s)#|(?:^|[\s=])~|^\w+=|^(?:[.!]|cd|eval|exec|exit|source|time)(?:\s|$)"
 )
+_VARIABLE = re.compile(r"\$(?:\w+|\{\w+\})")
 
 
 def split_command(text: str) -> list[str]:
@@ -296,6 +297,20 @@ def parse_launch(framework: str, command: Sequence[str]) -> LaunchCommand | None
     if not remaining_words:
         raise BadCommand(f"{name} names no script after its options; add one")
     return LaunchCommand(name, words, options, remaining_words)
+
+
+def count_shell_ranks(command: Sequence[str], nodes: int, gpus: int) -> int | None:
+    """Return the ranks per node of a launch tool's line that needs a shell only for its variables.
+
+    Return None for other commands, and if the line does not give the number.
+    """
+    if tuple(command[:-1]) != SHELL:
+        return None
+    try:
+        launch = parse_launch("pytorch", split_command(_VARIABLE.sub("VALUE", command[-1])))
+        return launch.per_node(nodes, gpus) if launch else None
+    except ValueError:  # the tool itself will read its options
+        return None
 
 
 def rank_command(framework: str, command: Sequence[str], local_rank: int = 0) -> list[str]:

@@ -36,6 +36,7 @@ from keepstep.frameworks.registry import BASES, FRAMEWORKS, find_strategy
 from keepstep.launcher.command.command_line import (
     SHELL,
     BadCommand,
+    count_shell_ranks,
     find_python_program,
     find_tool,
     is_launcher,
@@ -264,10 +265,11 @@ def _count_ranks(spec: JobSpec, command: Sequence[str]) -> int:
     That is what a launcher in the command asks for, or else one per GPU if the strategy works so.
     Any program but Python gets one, because a shell script may start its own.
     """
+    nodes = spec.resources.nodes
     gpus = spec.resources.gpus_per_node
     try:
         launch = parse_launch(spec.framework, command)
-        asked = launch.per_node(spec.resources.nodes, gpus) if launch else None
+        asked = launch.per_node(nodes, gpus) if launch else count_shell_ranks(command, nodes, gpus)
     except BadCommand as error:
         raise InvalidSpecError(FieldError("command", str(error)[:500])) from None
     if asked is not None:

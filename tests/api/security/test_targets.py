@@ -184,7 +184,7 @@ def test_mail_and_chat_get_notifications_and_report_refusals(notifier: Notifier)
     assert mail["To"] == "hush@example.com"
     assert mail["Subject"].startswith("KeepStep: <!here> @all failed: UserError")
     assert (mail.get_content_type(), job in mail.get_content()) == ("text/plain", True)
-    assert notifier.receiver.received[0]["text"].startswith("‹!here› @\u200ball failed: UserError. Fix the error.")
+    assert notifier.receiver.received[0]["text"].startswith("‹!here› @\u200ball failed: UserError. Fix the error")
 
 
 @pytest.mark.slow

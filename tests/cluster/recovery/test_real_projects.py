@@ -42,6 +42,7 @@ def test_a_rehearsal_stops_a_script_whose_schedule_begins_again(server: Server) 
 def test_a_correct_resume_passes_the_rehearsal_without_a_warning(server: Server, habit: str) -> None:
     job = rehearse(server, habit)
     assert (job["state"], job["restarts"], job["warnings"], job["protection_tested"]) == ("SUCCEEDED", 1, [], True)
+    assert job["rehearsal"]["message"].startswith("The job resumed")
     assert "had the same learning rate" in job["rehearsal"]["message"]
     assert job["rehearsal"]["message"] in server.http.get(f"/api/v1/jobs/{job['id']}/logs").text
 

@@ -36,6 +36,7 @@ HEADLINES = {
     Verification.UNVERIFIED: "The rehearsal left the resume unchecked",
     Verification.DIFFERS: "The rehearsal failed",
 }
+PARTLY_CHECKED = "The job resumed in its rehearsal, but is not proven to be exact"
 Ranks = tuple[RankReport, ...]
 
 
@@ -138,7 +139,9 @@ def _forgive_errors(group: Group) -> Group:
 
 
 def _conclude(group: Group, result: RestartResult, now: float) -> Group:
-    message = join_sentences(HEADLINES[result.verdict], result.text)
+    is_partly_checked = result.verdict is Verification.UNVERIFIED and result.has_resumed
+    headline = PARTLY_CHECKED if is_partly_checked else HEADLINES[result.verdict]
+    message = join_sentences(headline, result.text)
     rehearsal = group.protection.rehearsal or Rehearsal(killed_generation=None)
     rehearsal = replace(rehearsal, verdict=result.verdict, message=message)
     group = group.with_protection(rehearsal=rehearsal)

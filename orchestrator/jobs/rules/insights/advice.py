@@ -48,7 +48,10 @@ def advise_after_failure(job: Job) -> str | None:
             "Fix the cause, and submit the job again. "
             f"To train on as it is, run `{retry} --set rehearse=false`"
         )
-    fix = "Fix the error. If it is in the job spec, add `--set FIELD=VALUE`."
+    fix = (
+        f"Fix the error that `keepstep logs {job.id}` shows. "
+        "If it is in the job spec, add `--set FIELD=VALUE`."
+    )
     # A bundle is the uploaded code. If the job has one, the retry must upload the fixed code.
     if job.spec.bundle is None:
         return f"{fix} Then run `{retry}`"

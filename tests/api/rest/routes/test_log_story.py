@@ -24,7 +24,8 @@ def texts(events: Iterable[StreamEvent]) -> Iterator[str]:
 
 
 def folded_error_note(who: str, rank: int = 0) -> str:
-    return f"{who} failed too. Its own log has the error: add `rank={rank}` to the URL, or `--rank {rank}` to `keepstep logs`."
+    remedy = f"add `rank={rank}` to the URL, or `--rank {rank}` to `keepstep logs`"
+    return f"{who} stopped with an error after this failure, as is usual. To see it, {remedy}."
 
 
 @pytest.fixture
