@@ -35,7 +35,7 @@ from workers.policy.model.causes import FailureCause, publish_cause
 
 T = TypeVar("T")
 
-MAX_EXCERPT_CHARS = 240
+MAX_EXCERPT_CHARS = 400  # enough for our own messages, which end with their remedy
 # What ends each wait that KeepStep cannot end itself.
 REMEDY_BY_WAIT: dict[str, str] = {
     Reason.WAITING_FOR_NODES: "Add or return suitable nodes, or cancel it",
