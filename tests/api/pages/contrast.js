@@ -17,7 +17,7 @@
     const [x, y] = [box.x + box.width / 2, box.y + box.height / 2];
     const covers = ({ left, right, top, bottom }) => left <= x && x <= right && top <= y && y <= bottom;
     return [...(element.closest(":not(svg, svg *) > svg")?.querySelectorAll("rect, path.bar") ?? [])]
-      .filter((bar) => covers(bar.getBoundingClientRect()))
+      .filter((bar) => covers(bar.getBoundingClientRect()) && getComputedStyle(bar).fillOpacity > 0)
       .map((bar) => getComputedStyle(bar).fill)
       .filter((fill) => fill !== "none");
   }
