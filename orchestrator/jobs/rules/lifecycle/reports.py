@@ -64,9 +64,8 @@ def record_incidents(
         incident.key: _add_verdict(incident, report) for incident in (*previously_waiting, *changed)
     }
     decision.record(incidents=tuple(incidents.values()))
-    still_waiting = tuple(each for each in incidents.values() if each.awaits_verdict)[
-        -KEPT_INCIDENTS:
-    ]
+    unchecked = [incident for incident in incidents.values() if incident.awaits_verdict]
+    still_waiting = tuple(unchecked[-KEPT_INCIDENTS:])
     decision.update_attempt(intake=replace(decision.attempt.intake, awaiting_verdict=still_waiting))
 
 
