@@ -31,9 +31,9 @@ def order(kind: str, system: System, victim: Step) -> None:
 def corrupt(kind: str, system: System, victim: Step) -> None:
     """Wait until it should have shown, so that the rollback counts for this fault."""
     progress = system.progress
-    repeated, last = progress.count_repeated(), progress.best_step() + 3 * CHECKPOINT_EVERY
+    repeated = progress.count_repeated()
     order(kind, system, victim)
-    wait_until(lambda: progress.count_repeated() > repeated or progress.best_step() > last, BAD_NODE_S)
+    wait_until(lambda: progress.count_repeated() > repeated, BAD_NODE_S)
 
 
 def spoil_node(kind: str, system: System, victim: Step) -> None:

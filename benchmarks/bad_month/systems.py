@@ -22,7 +22,7 @@ HEAD, WORKERS = 1, tuple(range(2, RANKS + 3))  # one is free
 HOSTS = (HEAD, *WORKERS)
 FOLDER, STORAGE = "/srv/month", "/srv/storage"
 SCRIPT = Path(__file__).parents[1] / "scripts" / "month_training.py"
-CHECKPOINT_EVERY = 50  # steps
+CHECKPOINT_EVERY = 50  # steps, for the peers. KeepStep has its default settings
 VARIABLES = {"OMP_NUM_THREADS": "1", "BENCH_PAUSE_S": "0.2"}
 PEER_VARIABLES = VARIABLES | {
     "BENCH_CHECKPOINT_EVERY": str(CHECKPOINT_EVERY),
@@ -32,7 +32,7 @@ PEER_VARIABLES = VARIABLES | {
     "HOME": "/root",
     "TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1",  # or restarted ranks may wait for addresses of dead ones
     "RAY_TRAIN_HEALTH_CHECK_INTERVAL_S": "0.1",
-    "RAY_health_check_timeout_ms": "1000",  # as for KeepStep
+    "RAY_health_check_timeout_ms": "1000",  # sooner than by default
     "RAY_AUTH_MODE": "token",
     "RAY_AUTH_TOKEN": "token-for-tests-0123456789",
 }
@@ -121,7 +121,7 @@ class KeepStep(System):
             command=["python", "train.py", "keepstep", FOLDER],
             env=VARIABLES,
             resources={"nodes": RANKS},
-            checkpoint={"snapshot_every_steps": 1, "every_steps": CHECKPOINT_EVERY},
+            checkpoint={},
         )
 
     def intervene(self) -> None:

@@ -90,15 +90,15 @@ class PostgresS3Cluster(ReadmeCluster):
         super().__init__(hosts)
         self.workers = range(2, workers + 2)
 
-    def install(self) -> None:
+    def install(self, variables: str = "") -> None:
+        """``variables``: assignments for the server's environment, as in a shell."""
         for number in (1, *self.workers):
             self.install_program(number)
             self._write_s3_files(number)
         self.run(2, "sed -i 's/.* host-2$/127.0.1.1 host-2/' /etc/hosts")  # as on Debian; other machines cannot reach this address
         self.run(3, "sed -i '/ host-3$/d' /etc/hosts")  # a name that does not resolve
         self._start_databases()
-        impatient = "RAY_health_check_timeout_ms=1000"  # notice a lost machine sooner
-        self.start_server(f"{impatient} KEEPSTEP_DATABASE_URL=postgresql://keepstep@127.0.0.1/postgres", "--nodes 0")
+        self.start_server(f"{variables} KEEPSTEP_DATABASE_URL=postgresql://keepstep@127.0.0.1/postgres", "--nodes 0")
         for number in self.workers:
             self.run(number, self.join_line)
         self.wait_for_nodes(self.workers)

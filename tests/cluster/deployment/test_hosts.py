@@ -32,7 +32,7 @@ def hosts() -> Iterator[Hosts]:
 @pytest.fixture(scope="module")
 def server(hosts: Hosts) -> PostgresS3Cluster:
     server = PostgresS3Cluster(hosts, WORKERS)
-    server.install()
+    server.install("RAY_health_check_timeout_ms=1000")  # notice a lost machine sooner
     return server
 
 

@@ -133,6 +133,13 @@ def test_a_job_that_needs_a_person_says_what_to_do(facts: dict[str, Any], advice
     assert advice in item.message
 
 
+@pytest.mark.parametrize(("cause_chars", "shows_remedy"), [(350, True), (5000, False)])
+def test_a_failed_job_keeps_the_remedy_of_its_message_unless_that_is_huge(cause_chars: int, shows_remedy: bool) -> None:
+    remedy = "Set resources.nodes to 2"
+    (item,), _ = report(jobs=[job(**FAILED | {"message": f"{'x' * cause_chars}. {remedy}."})])
+    assert (remedy in item.message) == shows_remedy
+
+
 @pytest.mark.parametrize(
     "facts",
     [
