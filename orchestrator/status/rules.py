@@ -447,11 +447,12 @@ def _fold(items: Sequence[StatusItem]) -> list[StatusItem]:
 
 
 def _merge(items: Sequence[StatusItem], label: str) -> StatusItem:
-    """Return the first item, with the names of the others."""
-    first, *others = items
+    """Return the first item, with the names of the other subjects."""
+    first = items[0]
+    _, *others = dict.fromkeys(item.subject for item in items)
     return replace(
         first,
-        message=f"{first.message} {label}: {format_names([item.subject for item in others])}.",
+        message=f"{first.message} {label}: {format_names(others)}." if others else first.message,
         nodes=tuple(dict.fromkeys(node for item in items for node in item.nodes)),
         job_ids=tuple(dict.fromkeys(job_id for item in items for job_id in item.job_ids)),
     )

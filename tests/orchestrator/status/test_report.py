@@ -191,6 +191,13 @@ def test_a_repair_does_not_hide_a_later_loss_of_the_node() -> None:
     assert item.message.endswith("KeepStep repaired it (XID 79). It also dropped out of the cluster.")
 
 
+def test_a_folded_item_names_each_other_job_once() -> None:
+    age_by_cause = {"agent_lost": 200, "launcher_lost": 100}  # users see both as node_lost
+    incidents = [crash(name, at=NOW - age, cause=cause) for name in ("llama", "bert") for cause, age in age_by_cause.items()]
+    _, (item,) = report(jobs=[job("llama"), job("bert")], incidents=incidents)
+    assert item.message.endswith("llama resumed and lost 34 s. Likewise: bert.")
+
+
 def test_a_bad_night_of_a_large_cluster_stays_one_screen() -> None:
     fleet = Fleet(128)
     fleet.reports |= {f"n{n}": HealthReport((fatal_fault(type=f"Rule{n % 10}"),), "", NOW) for n in range(40)}
