@@ -36,8 +36,8 @@ with run.strategy.scope():
     slow = keras.layers.Lambda(lambda x: slowed(x, "compute", 0.2), output_shape=(2,))
     model = keras.Sequential([keras.Input((2,)), slow, keras.layers.Dense(2)])
     model.compile("sgd", "mse", jit_compile=False, run_eagerly=True)  # before 3.16, Keras otherwise fetches in its graph
-run.training.attach("slow", lambda: pause("checkpoint"))
 model.fit(dataset(7, "data"), callbacks=[KeepStep(run)], verbose=0)
+run.training.attach("slow", lambda: pause("checkpoint"))
 for bound in ("compute", "checkpoint", "data"):
     window = StepTimeWindow(start=status_page.read().times)
     validation = dataset(1, "compute", 1) if bound == "compute" else None
