@@ -22,7 +22,7 @@ HEAD, WORKERS = 1, tuple(range(2, RANKS + 3))  # one is free
 HOSTS = (HEAD, *WORKERS)
 FOLDER, STORAGE = "/srv/month", "/srv/storage"
 SCRIPT = Path(__file__).parents[1] / "scripts" / "month_training.py"
-CHECKPOINT_EVERY = 50  # steps, for the peers. KeepStep has its default settings
+CHECKPOINT_EVERY = 50  # steps between the peers' checkpoints, and the unit of some faults' waits
 VARIABLES = {"OMP_NUM_THREADS": "1", "BENCH_PAUSE_S": "0.2"}
 PEER_VARIABLES = VARIABLES | {
     "BENCH_CHECKPOINT_EVERY": str(CHECKPOINT_EVERY),
@@ -121,7 +121,7 @@ class KeepStep(System):
             command=["python", "train.py", "keepstep", FOLDER],
             env=VARIABLES,
             resources={"nodes": RANKS},
-            checkpoint={},
+            checkpoint={},  # KeepStep's defaults, instead of those of the tests
         )
 
     def intervene(self) -> None:

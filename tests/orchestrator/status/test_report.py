@@ -198,6 +198,13 @@ def test_a_folded_item_names_each_other_job_once() -> None:
     assert item.message.endswith("llama resumed and lost 34 s. Likewise: bert.")
 
 
+def test_a_folded_item_of_one_job_names_no_other() -> None:
+    causes = ("launch_timeout", "cannot_prepare", "stale_state", "cannot_start")  # users see all as cannot_start
+    incidents = [crash(at=NOW + 100 * number, cause=cause) for number, cause in enumerate(causes)]
+    _, (item,) = report(jobs=[job()], incidents=incidents)
+    assert item.message.endswith("llama resumed and lost 34 s.")
+
+
 def test_a_bad_night_of_a_large_cluster_stays_one_screen() -> None:
     fleet = Fleet(128)
     fleet.reports |= {f"n{n}": HealthReport((fatal_fault(type=f"Rule{n % 10}"),), "", NOW) for n in range(40)}
