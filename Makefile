@@ -1,8 +1,9 @@
-# Everything runs in .venv, which each target brings up to date by itself. Needs Python 3.11 or newer with pip, and make.
+# Everything runs in .venv, which each target brings up to date by itself. Needs Python with pip, and make.
 # CPU only: where pip would take the CUDA build of torch, point it to the CPU one, e.g. PIP_EXTRA_INDEX_URL=<index> make demo.
 
 SHELL := /bin/bash
-PYTHON ?= $(firstword $(foreach name,python3.11 python3.12 python3.13 python3,$(shell command -v $(name) 2>/dev/null)))
+# Ray and TensorFlow have no builds for a newer one yet.
+VERSION := $(file < .python-version)
 VENV := .venv
 FOR_TESTS := torch,lightning,transformers,tensorflow,jax,postgres,s3,notices,tensorboard,dev,docs
 SERVER := ./deploy/server-package
@@ -10,8 +11,9 @@ CUDA_VENV := $(VENV)-cuda
 # The second package has headers that the stand-in needs.
 CUDA_TORCH := torch==2.14.1 "nvidia-cuda-crt==13.0.*"
 # With those of its dependencies that $(VENV) lacks.
-DEEPSPEED := deepspeed==0.20.3 einops==0.8.2 hjson==3.1.0 ninja==1.13.2 py-cpuinfo==9.0.0
+DEEPSPEED := deepspeed==0.20.4 einops==0.8.2 hjson==3.1.0 ninja==1.13.2 py-cpuinfo==9.0.0
 BIN := $(VENV)/bin
+PYTHON := $(BIN)/python
 # Two cores must do for tests; libraries that take all of them only slow each other down.
 export OMP_NUM_THREADS ?= 1
 # Tests start thousands of processes. Without bytecode, each of them would compile KeepStep again.
@@ -26,7 +28,7 @@ help:  ## list these targets
 demo: $(VENV)/.demo  ## train a model, kill -9 a rank, fail a GPU, and prove that the recovery was exact
 	$(BIN)/keepstep demo $(ARGS)
 
-PYTEST = $(BIN)/python -m pytest $(ARGS)
+PYTEST = $(PYTHON) -m pytest $(ARGS)
 QUICK := -m "not (slow or exhaustive or soak)"
 SLOW := -m "slow and not (exhaustive or soak)"
 EXHAUSTIVE := -m "exhaustive and not soak"
@@ -90,7 +92,7 @@ check: $(VENV)/.all  ## check lint, format, types and the direction of imports
 	$(BIN)/lint-imports
 
 gpu: $(VENV)/.all  ## check a real GPU node, and kill a job of each framework on it
-	$(BIN)/keepstep doctor --gpu; doctor=$$?; $(BIN)/python -m pytest tests/cluster/gpus/test_gpu.py -k cuda -rs $(ARGS) && exit $$doctor
+	$(BIN)/keepstep doctor --gpu; doctor=$$?; $(PYTHON) -m pytest tests/cluster/gpus/test_gpu.py -k cuda -rs $(ARGS) && exit $$doctor
 
 PAGES = README.md CHANGELOG.md SECURITY.md docs/*.md docs/*/*.md deploy/README.md deploy/*/README.md
 # Pictures, examples and other files that the pages link to. Zensical does not check links to such files, but cp fails if one is missing.
@@ -100,7 +102,7 @@ docs: $(VENV)/.all  ## build the documentation site in build/site, and check its
 	$(BIN)/zensical build --clean --strict
 
 reference: $(VENV)/.all  ## renew the generated parts of docs/reference
-	$(BIN)/python -m docs.generate
+	$(PYTHON) -m docs.generate
 
 NAME := goodput
 # Two benchmarks need DeepSpeed and TRL.
@@ -111,21 +113,21 @@ bench: $(BENCH_STAMP) $(VENV)/.bench  ## renew the goodput table and chart of do
 OSV ?= https://api.osv.dev/v1/query
 KNOWN = {"package": {"name": "requests", "ecosystem": "PyPI"}, "version": "2.19.0"}
 audit: $(VENV)/.all  ## look for known vulnerabilities in constraints.txt
-	@if $(BIN)/python -c 'import httpx; httpx.post("$(OSV)", json=$(KNOWN), timeout=20).json()["vulns"]' 2>/dev/null; then \
+	@if $(PYTHON) -c 'import httpx; httpx.post("$(OSV)", json=$(KNOWN), timeout=20).json()["vulns"]' 2>/dev/null; then \
 	  $(BIN)/pip-audit -r constraints.txt --no-deps --disable-pip --vulnerability-service osv --osv-url $(OSV) --progress-spinner off; \
 	else echo "audit: SKIPPED, no answer from $(OSV). Run 'make audit' where it can be reached."; fi
 
 # The CUDA libraries are left out: each build of torch names its own.
 constraints: | $(VENV)/.all  ## renew constraints.txt; one package: ARGS="-P ray"
 	mkdir -p build && cp constraints.txt build/constraints.txt
-	echo '.[server,$(FOR_TESTS),bench]' | $(BIN)/uv pip compile -q - --python-version 3.11 --no-header --no-annotate \
+	echo '.[server,$(FOR_TESTS),bench]' | $(BIN)/uv pip compile -q - --python-version $(VERSION) --no-header --no-annotate \
 	  --no-emit-package keepstep --no-emit-package keepstep-server $(or $(ARGS),--upgrade) -o build/constraints.txt
 	{ grep '^#' constraints.txt; grep -vP '^(nvidia-(?!ml-py)|cuda-|triton=)' build/constraints.txt; } > build/renewed.txt
 	mv build/renewed.txt constraints.txt
 
 release: $(VENV)/.all  ## build the wheels in dist/, and run the demo from them
 	rm -rf dist
-	$(BIN)/python deploy/server-package/release.py dist
+	$(PYTHON) deploy/server-package/release.py dist
 	awk '/^## / {section++; next} section == 1' CHANGELOG.md > dist/notes.md
 	@folder=$$(mktemp -d); trap 'rm -rf "$$folder"' EXIT; set -e; \
 	  echo "Installing the wheels into a new environment, which takes a few minutes ..."; \
@@ -135,46 +137,49 @@ release: $(VENV)/.all  ## build the wheels in dist/, and run the demo from them
 	@ls -l dist
 
 clean:  ## delete the environments and all that was built
-	rm -rf $(VENV) $(CUDA_VENV) $(VENV)-newest $(VENV)-oldest $(VENV)-versions .coverage dist build .cache .mypy_cache .ruff_cache .pytest_cache .import_linter_cache .hypothesis
+	rm -rf $(VENV) $(CUDA_VENV) $(VENV)-newest $(VENV)-oldest $(VENV)-versions $(VENV)-python .coverage dist build .cache .mypy_cache .ruff_cache .pytest_cache .import_linter_cache .hypothesis
 
 # Says what is installed and how long it takes, then shows in one line what pip does, if there is a terminal.
 # pip would compile on one core, and the tests of all libraries too. A few files are for other Pythons, so they do not compile.
 define install
 @echo "Installing $(2) into $(VENV), which takes a few minutes the first time ..."
-@set -o pipefail; $(PYTHON) -m pip --python $(BIN)/python install --no-compile --progress-bar off -c constraints.txt -e '.[$(1)]' -e $(SERVER) \
+@set -o pipefail; $(PYTHON) -m pip install --no-compile --progress-bar off -c constraints.txt -e '.[$(1)]' -e $(SERVER) \
   | while IFS= read -r line; do [ ! -t 1 ] || printf '\r\033[K%.78s' "$$line"; done && { [ ! -t 1 ] || printf '\r\033[K'; }
-@$(BIN)/python -W ignore -m compileall -qq -j 0 -x '/site-packages/.*/tests/' $(VENV)/lib || true
+@$(PYTHON) -W ignore -m compileall -qq -j 0 -x '/site-packages/.*/tests/' $(VENV)/lib || true
 endef
 
-# The system's pip fills the environment, since Debian's Python has no ensurepip to put one into it.
-$(BIN)/python:
-	$(if $(PYTHON),,$(error no Python 3 was found; install Python 3.11, or say make PYTHON=/path/to/python))
-	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11) and "Python 3.11 or newer is needed, $(PYTHON) is older; say make PYTHON=...")'
-	$(PYTHON) -m venv --without-pip $(VENV)
+# uv finds that Python on the machine, or downloads it. Other Unix users must be able to run it, so avoid paths through a home folder.
+UV := UV_PYTHON_INSTALL_DIR=$(abspath $(VENV)-python) build/uv/bin/uv
+FIND_PYTHON := $(UV) python find --system --no-project $(VERSION)
+$(VENV)/.python: .python-version
+	python3 -m pip install -q --upgrade --target build/uv -c constraints.txt uv
+	$(FIND_PYTHON) > /dev/null 2>&1 || $(UV) python install --no-bin $(VERSION)
+	$(UV) venv --no-project --clear --seed --python "$$(realpath "$$($(FIND_PYTHON))")" $(VENV)
+	@touch $@
 
-$(VENV)/.demo: pyproject.toml $(SERVER)/pyproject.toml constraints.txt | $(BIN)/python
+$(VENV)/.demo: pyproject.toml $(SERVER)/pyproject.toml constraints.txt $(VENV)/.python
 	$(call install,torch,KeepStep and PyTorch)
 	@touch $@
 
-$(VENV)/.all: pyproject.toml $(SERVER)/pyproject.toml constraints.txt | $(BIN)/python
+$(VENV)/.all: pyproject.toml $(SERVER)/pyproject.toml constraints.txt $(VENV)/.python
 	$(call install,$(FOR_TESTS),KeepStep with all that tests need)
 	@touch $@ $(VENV)/.demo
 
 # Lets the target's environment find the packages that it lacks in $(VENV).
 define inherit
-echo "import site; site.addsitedir('$$($(BIN)/python -c '$(PACKAGES)')')" > "$$($(@D)/bin/python -c '$(PACKAGES)')/rest.pth"
+echo "import site; site.addsitedir('$$($(PYTHON) -c '$(PACKAGES)')')" > "$$($(@D)/bin/python -c '$(PACKAGES)')/rest.pth"
 ln -sf $(abspath $(BIN)/py-spy $(BIN)/uv) $(@D)/bin/
 endef
 
-$(VENV)-%/.stacks: tests/stacks/%.txt | $(VENV)/.all
+$(VENV)-%/.stacks: tests/stacks/%.txt $(VENV)/.python | $(VENV)/.all
 	$(PYTHON) -m venv --clear --without-pip $(@D)
 	$(inherit)
 	DS_ACCELERATOR=cpu $(PYTHON) -m pip --python $(@D)/bin/python install -q --no-compile --no-build-isolation -r $<
 	@touch $@
 
 # An extra index would offer the CPU build of torch, and pip would prefer it.
-$(CUDA_VENV)/.all: Makefile | $(VENV)/.all
-	$(PYTHON) -m venv --without-pip $(CUDA_VENV)
+$(CUDA_VENV)/.all: Makefile $(VENV)/.python | $(VENV)/.all
+	$(PYTHON) -m venv --clear --without-pip $(CUDA_VENV)
 	env -u PIP_EXTRA_INDEX_URL $(PYTHON) -m pip --python $(CUDA_VENV)/bin/python install -q --no-compile $(CUDA_TORCH)
 	$(inherit)
 	$(PYTHON) -m pip --python $(CUDA_VENV)/bin/python install -q --no-compile --no-deps --no-build-isolation $(DEEPSPEED)

@@ -5,8 +5,6 @@ A running server holds a lock on ``server.lock`` and publishes its address in ``
 A process is stopped only if its pid and start time match the record.
 """
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Iterator

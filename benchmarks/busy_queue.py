@@ -5,8 +5,6 @@
 Ten projects have equal quotas, but three of them hold all GPUs. So every pass searches for victims.
 """
 
-from __future__ import annotations
-
 import argparse
 import gc
 import json
@@ -21,7 +19,7 @@ from dataclasses import replace
 from functools import cache
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any, TypeVar
+from typing import Any
 from unittest import mock
 
 from sqlalchemy import Engine, event, insert
@@ -51,7 +49,6 @@ from orchestrator.scheduling.rules import queue
 from orchestrator.scheduling.rules.scheduler import schedule_jobs
 from workers.contract.messages import GroupPhase, GroupReport, NodePlace, NodeReport
 
-T = TypeVar("T")
 NOW = 2e9
 PROJECTS = "abcdefghij"
 KINDS = ("queued", "suspended", "awaiting")
@@ -86,7 +83,7 @@ def full_cluster(nodes: int, waiting: int, quotas: bool = True) -> ClusterView:
     return ClusterView(tuple(jobs), attempts, groups, machines, scheduler_config=SchedulerConfig(projects=projects))
 
 
-def timed(function: Callable[..., T], seconds: list[float]) -> Callable[..., T]:
+def timed[T](function: Callable[..., T], seconds: list[float]) -> Callable[..., T]:
     def call(*arguments: object) -> T:
         began, result = time.process_time(), function(*arguments)
         seconds.append(time.process_time() - began)

@@ -7,8 +7,6 @@ With ``--only``, the other parts keep their samples from the last run.
 The exit code is 1 if a part fails, or if a job's weights differ from those of an undisturbed run.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import statistics

@@ -1,7 +1,5 @@
 """Turns the samples of ``comparisons.py`` into its tables."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from statistics import median
 from typing import NamedTuple

@@ -5,8 +5,6 @@ answer. Ray's own work for each call comes on top; ``--ray`` measures it and add
 waits, so neither the simulated agents nor other programs slow it down.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import contextlib
@@ -20,7 +18,7 @@ from collections import Counter
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from dataclasses import dataclass, replace
 from types import SimpleNamespace
-from typing import Any, TypeVar
+from typing import Any
 from unittest.mock import patch
 
 import ray
@@ -43,7 +41,6 @@ PER_NODE = 8
 STOP_S = 0.2  # for an agent to end its ranks
 START_S, FETCH_S, STEP_S = 0.5, 0.5, 1.0  # for a script to reach run.restore, for an agent to verify a step, and for a step
 TAIL = "step=1234 loss=2.559350 lr=0.0003 tokens/s=10234\n" * 50  # the last log lines of a rank that was killed
-T = TypeVar("T")
 
 
 class Machine(selectors.DefaultSelector):
@@ -315,7 +312,7 @@ class Cost:
     bytes: int
 
 
-async def _at_once(call: Callable[..., T], *args: Any, limit_s: float | None = None) -> T:
+async def _at_once[T](call: Callable[..., T], *args: Any, limit_s: float | None = None) -> T:
     """Stand in for a thread, for which the skipped time would not wait."""
     return call(*args)
 
@@ -339,7 +336,7 @@ async def _training(nodes: int, machine: Machine) -> AsyncIterator[Job]:
                 job.kill()
 
 
-def with_job(nodes: int, work: Callable[[Job], Coroutine[Any, Any, T]]) -> T:
+def with_job[T](nodes: int, work: Callable[[Job], Coroutine[Any, Any, T]]) -> T:
     """Run ``work`` once a job of this size trains."""
     machine = Machine()
 

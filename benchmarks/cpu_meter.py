@@ -1,7 +1,5 @@
 """Measure the CPU time and the memory of the processes that a benchmark has started, by program."""
 
-from __future__ import annotations
-
 import time
 from collections import defaultdict
 from collections.abc import Collection

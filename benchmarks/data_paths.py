@@ -6,8 +6,6 @@ The plain side has one file and one thread for each rank. Reads start with an em
 The best run of each path counts: a virtual machine gives idle pages back to its host, and their next use costs several times as much.
 """
 
-from __future__ import annotations
-
 import argparse
 import mmap
 import os

@@ -3,8 +3,6 @@
 Each script takes ``--steps N``. Its rank 0 prints ``step=N ...`` after each step and ``weights=HASH`` at the end.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial

@@ -5,8 +5,6 @@ processes for all ranks at the moment of the kill. The rows are in framework_cas
 take over, which takes about 30 s. Short steps need a larger ``--steps`` for that.
 """
 
-from __future__ import annotations
-
 import argparse
 import math
 import os

@@ -7,8 +7,6 @@ Other options leave that page alone. For a quick look, use ``--systems keepstep 
 The exit code is 1 if a system fails, or if a step has other weights than in its first run or in the bare run.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import math

@@ -1,7 +1,5 @@
 """Turns the samples of ``goodput.py`` into the first table and the chart of docs/benchmarks.md."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path

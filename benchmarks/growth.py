@@ -6,8 +6,6 @@ CPU time is per kill, checkpoint or job, in the first and the last eighth. Unlik
 After the minutes, Ctrl-C or an error, it reports what it has.
 """
 
-from __future__ import annotations
-
 import argparse
 import math
 import statistics
@@ -122,7 +120,7 @@ def take_sample(folder: Path, done: int) -> Sample:
         for process in {*marked, *psutil.Process().children(recursive=True)}:
             with suppress(psutil.Error):
                 usage = read_usage(process)
-                least[process] = Usage._make(map(min, usage, least.get(process, usage)))
+                least[process] = Usage._make(map(min, usage, least.get(process, usage), strict=True))
         time.sleep(0.1)
     files = {
         "Ray's logs": Path(cluster.temp_dir).glob("ray*/session_2*/logs/**/*"),

@@ -5,8 +5,6 @@ affects both alike. Bare Ray has its default settings, no dashboard, no driver a
 out, so we also compare with only its raylets and its GCS. With ``--against``, another version of KeepStep takes the place of bare Ray.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import statistics

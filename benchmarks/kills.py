@@ -4,8 +4,6 @@ Recovery ends with the first step that no earlier process had finished. Rank 0's
 another rank, and these count as finished. Steps that new processes repeat until then count as done again.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable

@@ -10,8 +10,6 @@ for a core, and the CPU time of all other processes. ``--no-snapshots`` leaves o
 ``--measuring`` shows only what it costs to measure where the time of a step goes.
 """
 
-from __future__ import annotations
-
 import argparse
 import math
 import os

@@ -6,8 +6,6 @@ the machine, so compare only the ratios. With ``--fault node``, each kill hits a
 compares KeepStep with and without a Unix user instead, and needs root.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import math

@@ -4,8 +4,6 @@ A preemption costs ``switch_s``: the victim keeps its nodes for a third of that 
 Growing costs the same. Speed does not depend on the placement, and is proportional to the number of nodes.
 """
 
-from __future__ import annotations
-
 import heapq
 import itertools
 import math

@@ -6,8 +6,6 @@ A trace is a CSV file with the columns submit_s, duration_s, gpus, and team if y
 Nodes have 8 GPUs, and a larger job is split evenly. Every job can resume. A wait is the completion time less the duration.
 """
 
-from __future__ import annotations
-
 import argparse
 import csv
 import json

@@ -4,8 +4,6 @@
 namespace of its own, and limits the loopback device there. That needs ``unshare``, ``ip`` and ``tc``.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import subprocess

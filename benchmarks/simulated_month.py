@@ -7,8 +7,6 @@ step were measured, on a CPU: see ``snapshot_stall.py``, of whose results on a b
 The rival is torchrun with an automatic restart. It knows the true failure rate, and saves at Young's interval. Both have a free node.
 """
 
-from __future__ import annotations
-
 import argparse
 import random
 from collections.abc import Iterator

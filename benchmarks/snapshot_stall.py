@@ -3,8 +3,6 @@
 The tensors are small, because a thread copies their bytes in the background. ``simulated_month.py`` uses these figures.
 """
 
-from __future__ import annotations
-
 import os
 import statistics
 import tempfile

@@ -6,8 +6,6 @@ compare: pairs of jobs whose winner is known. `study compare` must name it, and 
 compute, data, communication: jobs with that bottleneck. `study preflight` must name it, and `study scaling` predicts their time.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 import tempfile

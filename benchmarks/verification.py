@@ -5,8 +5,6 @@
 Each resume is a real `run.restore` from a snapshot, in this process. It uses an accelerator if torch has one.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import io

@@ -1,7 +1,5 @@
 """Fills the generated parts of docs/reference from the job spec, the enums, the commands and the patches. Run it with `make reference`."""
 
-from __future__ import annotations
-
 import inspect
 import json
 import re

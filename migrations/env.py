@@ -1,7 +1,5 @@
 """Alembic's entry: runs the revisions on the connection that ``upgrade`` hands over, or on KEEPSTEP_DATABASE_URL for alembic itself."""
 
-from __future__ import annotations
-
 import os
 
 from alembic import context

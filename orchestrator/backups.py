@@ -7,8 +7,6 @@ SQLite's format needs no ``pg_dump`` of the right version. A backup keeps the sc
 so the old release can restore it after a failed upgrade.
 """
 
-from __future__ import annotations
-
 import os
 import tempfile
 import time

@@ -3,8 +3,6 @@
 Stopping the server does not affect jobs.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import threading

@@ -1,7 +1,5 @@
 """The server's source of time, which tests and the simulation replace."""
 
-from __future__ import annotations
-
 from typing import Protocol
 
 

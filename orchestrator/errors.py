@@ -3,8 +3,6 @@
 Imports nothing, so that the command line starts fast.
 """
 
-from __future__ import annotations
-
 
 class VersionConflictError(Exception):
     """The record has changed since it was read. Read it again and decide again."""

@@ -1,7 +1,5 @@
 """Copies events of jobs and nodes to the server's log."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterable
 

@@ -6,8 +6,6 @@ To act on jobs, they take the lease as a server does. A job that is marked as "t
 in the next cluster, and its end does not count as a failure. ``say`` gets sentences for the user.
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 import time

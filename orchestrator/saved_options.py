@@ -2,8 +2,6 @@
 machines find their cluster again.
 """
 
-from __future__ import annotations
-
 import json
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
@@ -77,7 +75,7 @@ def save_storage(state_dir: Path, url: str) -> None:
 def _read_or_empty(path: Path) -> str:
     try:
         return path.read_text()
-    except (FileNotFoundError, NotADirectoryError, PermissionError):
+    except FileNotFoundError, NotADirectoryError, PermissionError:
         # A missing file means that nothing was saved. An unusable state folder raises no error
         # here either, because ``prepare_state_dir`` reports that with a remedy.
         return ""

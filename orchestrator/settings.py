@@ -5,8 +5,6 @@ access token and the key for secrets are created when they are first needed. Onl
 read the files.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import secrets

@@ -1,7 +1,5 @@
 """Keeps the state folder of a server, where its database and token are, closed to other users."""
 
-from __future__ import annotations
-
 import errno
 import os
 from pathlib import Path

@@ -3,8 +3,6 @@
 ``ControlPlane.use_cases`` binds the use cases to the principal of each request.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 

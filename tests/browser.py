@@ -1,7 +1,5 @@
 """Drives the chromium on PATH with Playwright, which downloads no browser of its own."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Iterator
 from contextlib import contextmanager

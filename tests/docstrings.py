@@ -1,7 +1,5 @@
 """Runs the example in the docstring of a class."""
 
-from __future__ import annotations
-
 import doctest
 
 

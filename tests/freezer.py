@@ -1,7 +1,5 @@
 """Processes that survive SIGKILL, like those that hang in a driver."""
 
-from __future__ import annotations
-
 import os
 import time
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Time limits that follow the machine, so that a slow or busy one does not fail a test."""
 
-from __future__ import annotations
-
 import gc
 import os
 import time

@@ -3,8 +3,6 @@
 This is a scan of syntax. It misses a name that is computed, and one that we also use for something of our own.
 """
 
-from __future__ import annotations
-
 import ast
 import re
 import sys

@@ -1,7 +1,5 @@
 """Runs the nginx configuration of the documentation, with nothing changed but ports and files."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

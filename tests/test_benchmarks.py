@@ -1,7 +1,5 @@
 """How the benchmarks evaluate the logs of ranks, and whether the benchmarks that need no cluster run."""
 
-from __future__ import annotations
-
 from itertools import accumulate
 from pathlib import Path
 from types import ModuleType

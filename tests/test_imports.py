@@ -1,7 +1,5 @@
 """What each import loads. ``keepstep`` runs beside any training code, so it must load no framework. The server must not load Ray."""
 
-from __future__ import annotations
-
 import json
 import pkgutil
 import re

@@ -1,7 +1,5 @@
 """Only the listed files read frames, source, bytecode or the heap. Such reading yields guesses, so the first list must not grow."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

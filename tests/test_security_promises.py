@@ -1,7 +1,5 @@
 """Each promise of SECURITY.md has tests, and CI runs them."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

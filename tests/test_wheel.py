@@ -1,7 +1,5 @@
 """The wheels hold everything that KeepStep needs, and the light one works without the other."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

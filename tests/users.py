@@ -3,8 +3,6 @@
 ``python -m tests.users COMMAND`` runs a command with ``readable_python``.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Waits for a condition, for longer on a busy machine."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from typing import Any

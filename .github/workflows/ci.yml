@@ -26,7 +26,7 @@ jobs:
       - uses: actions/checkout@v5
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       - uses: mamba-org/setup-micromamba@v2  # for older versions of Python and torch
       # As root, it also tests several hosts, Slurm and other users. The runner's Chrome saves installing a browser.
       - run: sudo ln -sf "$(command -v google-chrome)" /usr/local/bin/chromium
@@ -37,21 +37,6 @@ jobs:
           sudo .ci/install-programs
           sudo --preserve-env=PIP_EXTRA_INDEX_URL env "PATH=$PATH" make test-all
 
-  quick:
-    name: quick tests on Python ${{ matrix.python }}
-    runs-on: ubuntu-24.04
-    timeout-minutes: 30
-    strategy:
-      fail-fast: false
-      matrix:
-        python: ["3.12", "3.13"]
-    steps:
-      - uses: actions/checkout@v5
-      - uses: actions/setup-python@v6
-        with:
-          python-version: ${{ matrix.python }}
-      - run: make test PYTHON=python${{ matrix.python }}
-
   coverage:
     runs-on: ubuntu-24.04
     timeout-minutes: 45
@@ -59,6 +44,6 @@ jobs:
       - uses: actions/checkout@v5
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       - run: make test ARGS="--cov"
       - run: .venv/bin/coverage report --format=markdown --skip-covered >> "$GITHUB_STEP_SUMMARY"

@@ -5,8 +5,6 @@ It then trains the same model without faults. The demo fails unless both runs en
 weights, bit for bit.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import select

@@ -7,8 +7,6 @@ Invariants: every check runs, whatever the others find; a check that fails to ru
 problem; the only thing written is a probe file in the storage, which is removed again.
 """
 
-from __future__ import annotations
-
 import os
 import resource
 import shutil

@@ -1,7 +1,5 @@
 """Hands a server or a node over to systemd, for `keepstep up --service` and `join --service`."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import time

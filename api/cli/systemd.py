@@ -1,7 +1,5 @@
 """Installs and starts a unit, and lets its process report that it is ready."""
 
-from __future__ import annotations
-
 import os
 import socket
 import subprocess
@@ -56,7 +54,7 @@ def read_environment(name: str) -> dict[str, str]:
     path = Path(unit_files.environment_path(name))
     try:
         return unit_files.parse_environment(path.read_text())
-    except (FileNotFoundError, PermissionError):
+    except FileNotFoundError, PermissionError:
         return {}
     except ValueError as error:
         raise SettingsError(f'{path} cannot be read; write each line as NAME="VALUE"') from error

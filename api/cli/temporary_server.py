@@ -5,8 +5,6 @@ temporary state folder is removed. If something cannot be stopped, the folder st
 `keepstep down` can stop the rest.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

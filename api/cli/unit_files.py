@@ -1,7 +1,5 @@
 """The text of the systemd units and of their environment files. No I/O."""
 
-from __future__ import annotations
-
 import re
 import shlex
 from collections.abc import Mapping, Sequence

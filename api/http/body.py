@@ -1,8 +1,6 @@
 """Limits the size of request bodies, and reads forms. FastAPI parses the JSON bodies."""
 
-from __future__ import annotations
-
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from fastapi import Request
 from pydantic import BaseModel, ConfigDict, model_validator
@@ -22,7 +20,6 @@ MAX_FIELDS = 200  # of a form
 CHARSETS = (b"utf-8", b"utf8", b"us-ascii", b"iso-8859-1")
 # What curl and others send by default.
 GENERIC_TYPES = ("", "application/x-www-form-urlencoded", "application/octet-stream", "text/plain")
-Model = TypeVar("Model", bound=BaseModel)
 
 
 class BodyLimit(NamedTuple):

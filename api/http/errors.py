@@ -4,8 +4,6 @@ Invariants: ``status`` and ``code`` are enough for a program to decide; 422 has 
 bad field; 503 says when to retry; unexpected errors reveal no details to the client.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 from collections.abc import Mapping, Sequence

@@ -1,23 +1,18 @@
 """How all answers of the REST API show lists and times."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from datetime import UTC, datetime
-from typing import Generic, TypeVar
 
 from pydantic import BaseModel, Field
 
 from keepstep.protocol.sanitizing import LATEST_TIME
 from orchestrator.errors import BadCursorError
 
-Item = TypeVar("Item")
-
 PAGE_SIZE = 50  # of a list on a web page
 BAD_CURSOR = "must be `next_cursor` from a page of this list"
 
 
-class Page(BaseModel, Generic[Item]):
+class Page[Item](BaseModel):
     """One page of a list."""
 
     items: list[Item]
@@ -26,7 +21,7 @@ class Page(BaseModel, Generic[Item]):
     )
 
 
-def paginate(
+def paginate[Item](
     items: Sequence[Item], limit: int, cursor: str | None
 ) -> tuple[Sequence[Item], str | None]:
     """Return a page of a list in memory, and the next cursor, which is an index.

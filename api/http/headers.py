@@ -9,8 +9,6 @@ and cookies get it here, and templates put ``root()`` before each path. A client
 header changes only its own answer.
 """
 
-from __future__ import annotations
-
 import re
 from contextvars import ContextVar
 

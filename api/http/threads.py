@@ -7,8 +7,6 @@ Clients can always detect an incomplete stream. Event streams finish with an ``e
 other responses break off.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging
@@ -19,7 +17,6 @@ from contextlib import aclosing, suppress
 from contextvars import copy_context
 from dataclasses import dataclass
 from functools import partial, wraps
-from typing import ParamSpec, TypeVar
 from urllib.parse import quote
 from weakref import WeakValueDictionary
 
@@ -28,12 +25,10 @@ from starlette.types import Send
 
 from orchestrator.errors import Unavailable
 
-T = TypeVar("T")
 _log = logging.getLogger(__name__)
 
 LANE_THREADS = 8
 ANSWER_S = 20.0  # for a list or part of a file; the client gives up after 30 s
-P = ParamSpec("P")
 _POOL = ThreadPoolExecutor(32 * LANE_THREADS, "keepstep-slow")  # starts threads only on demand
 _FREE_THREADS = WeakValueDictionary[str, asyncio.Semaphore]()  # of the lanes that are in use
 
@@ -49,15 +44,17 @@ class Lane:
     name: str
     component: str = "storage"
 
-    async def run_with_timeout(self, call: Callable[P, T], *args: P.args, **options: P.kwargs) -> T:
+    async def run_with_timeout[**P, T](
+        self, call: Callable[P, T], *args: P.args, **options: P.kwargs
+    ) -> T:
         """Wait at most ``ANSWER_S`` for the result of ``call``."""
         return await self.run_within(ANSWER_S, partial(call, *args, **options))
 
-    async def run(self, call: Callable[P, T], *args: P.args, **options: P.kwargs) -> T:
+    async def run[**P, T](self, call: Callable[P, T], *args: P.args, **options: P.kwargs) -> T:
         """Wait at most ``ANSWER_S`` for a thread, and then for as long as ``call`` takes."""
         return await self.run_within(ANSWER_S, partial(call, *args, **options), only_start=True)
 
-    async def run_within(
+    async def run_within[T](
         self, limit_s: float, call: Callable[[], T], only_start: bool = False
     ) -> T:
         """Wait at most ``limit_s`` for the result. A call that is not started by then never is."""
@@ -76,7 +73,7 @@ class Lane:
             problem = str(error) or f"no answer within {limit_s:g} s"
             raise Unavailable(f"{self.component}: {problem}") from error
 
-    async def iterate(self, items: Generator[T]) -> AsyncGenerator[T]:
+    async def iterate[T](self, items: Generator[T]) -> AsyncGenerator[T]:
         """Yield ``items``, each within ``ANSWER_S``. A slow consumer blocks no thread."""
         exhausted = object()
         try:
@@ -91,7 +88,7 @@ def _close(items: Generator[object]) -> None:
         items.close()
 
 
-def in_own_lane(endpoint: Callable[P, T]) -> Callable[P, Awaitable[T]]:
+def in_own_lane[**P, T](endpoint: Callable[P, T]) -> Callable[P, Awaitable[T]]:
     """Decorate a blocking route that waits for a storage, a node or another server."""
     lane = Lane(f"{endpoint.__module__}.{endpoint.__name__}", "server")
 

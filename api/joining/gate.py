@@ -10,8 +10,6 @@ of the server's public key, by which the machine recognizes the server.
 - The server connects only to the address from which the request came, and sends nothing there.
 """
 
-from __future__ import annotations
-
 import asyncio
 import shlex
 import time

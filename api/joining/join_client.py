@@ -8,8 +8,6 @@ The checks leave nothing on the machine. Afterwards it saves its membership. Tha
 token, so only its owner can read the file.
 """
 
-from __future__ import annotations
-
 import json
 import socket
 import ssl
@@ -19,7 +17,6 @@ from contextlib import closing, contextmanager
 from dataclasses import replace
 from http.client import HTTPException, HTTPSConnection
 from pathlib import Path
-from typing import TypeVar
 from urllib.parse import urlsplit
 
 from cryptography import x509
@@ -39,8 +36,6 @@ from workers.health import admission, storage_proof
 from workers.health.admission import AdmissionError, Finding, run_check
 from workers.system.private_files import lock_file, replace_private
 from workers.system.ray_tls import list_local_hosts
-
-Answer = TypeVar("Answer", bound=BaseModel)
 
 LOCK = "node.lock"
 
@@ -170,7 +165,7 @@ class PinnedServer:
             )
         self._token = parsed
 
-    def post(
+    def post[Answer: BaseModel](
         self,
         path: str,
         body: BaseModel | None,
@@ -198,7 +193,7 @@ class PinnedServer:
                     raise ApiError(json.load(response))
                 return answer_type.model_validate_json(response.read())
         # Something has answered, but not with TLS, HTTP or the expected JSON.
-        except (ssl.SSLError, HTTPException, ValueError):
+        except ssl.SSLError, HTTPException, ValueError:
             raise BadInput(
                 f"{place} does not answer like a KeepStep server with HTTPS; {GET_A_NEW_LINE}",
                 field="URL",

@@ -5,8 +5,6 @@ stores nothing. A join takes two requests. Only add fields to their messages, wi
 machine with another version must get far enough to learn that.
 """
 
-from __future__ import annotations
-
 import hashlib
 import hmac
 import re

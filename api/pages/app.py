@@ -3,8 +3,6 @@
 A browser sees the REST API's errors as pages, with the same status and message.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Awaitable, Callable
 from functools import partial

@@ -4,8 +4,6 @@ An unknown value (None) becomes empty text, never 0. Times are in the reader's z
 pages' script puts into a cookie. Without that cookie, pages show UTC.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from contextvars import ContextVar
@@ -31,7 +29,7 @@ def parse_zone_cookie(cookie: str) -> tzinfo:
     zone_name, offset_minutes = match.groups()
     try:
         return ZoneInfo(zone_name)
-    except (KeyError, ValueError, OSError):
+    except KeyError, ValueError, OSError:
         # Browsers use old names that many systems no longer know.
         return timezone(timedelta(minutes=int(offset_minutes)))
 

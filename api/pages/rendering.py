@@ -4,8 +4,6 @@ Every value is escaped, and an undefined name is an error. The URL of a static f
 content, so browsers can cache it for good.
 """
 
-from __future__ import annotations
-
 import gzip
 import hashlib
 import hmac
@@ -18,7 +16,7 @@ from typing import IO, Annotated, Any
 from fastapi import APIRouter, Depends, Request, Response
 from fastapi.responses import HTMLResponse, RedirectResponse
 from jinja2 import Environment, PackageLoader, StrictUndefined
-from pydantic import ValidationError
+from pydantic import BaseModel, ValidationError
 
 from api.http import body
 from api.http.errors import HttpError
@@ -54,7 +52,7 @@ def get_uploaded_file(request: Request) -> IO[bytes] | None:
     return request.scope.get(UPLOADED_FILE_KEY)
 
 
-def validate_form(model: type[body.Model], fields: Mapping[str, str]) -> body.Model:
+def validate_form[Model: BaseModel](model: type[Model], fields: Mapping[str, str]) -> Model:
     """Convert the text of a form to ``model``.
 
     Empty fields get their defaults. Raises InvalidSpecError.

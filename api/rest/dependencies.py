@@ -1,7 +1,5 @@
 """Dependencies and parameters that several routes share."""
 
-from __future__ import annotations
-
 from itertools import islice
 from typing import Annotated, cast
 

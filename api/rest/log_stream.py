@@ -17,8 +17,6 @@ A note is one of the job's events. Notes keep the order of their ids, so a curso
 - An event's id is a cursor, with which the client can continue after a disconnect.
 """
 
-from __future__ import annotations
-
 import asyncio
 import heapq
 import math

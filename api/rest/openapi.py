@@ -6,8 +6,6 @@ Both paths work without a token, because they reveal nothing secret. API calls f
 the token or a session. The page loads nothing from other hosts.
 """
 
-from __future__ import annotations
-
 import ast
 import base64
 import hashlib
@@ -18,14 +16,13 @@ from functools import cache
 from importlib.resources import files
 from itertools import pairwise
 from pathlib import Path
-from typing import Any
+from typing import Any, is_typeddict
 
 from fastapi import APIRouter, FastAPI, Response
 from fastapi.openapi.utils import get_openapi
 from fastapi.responses import HTMLResponse
 from fastapi.staticfiles import StaticFiles
 from pydantic import TypeAdapter
-from typing_extensions import is_typeddict
 
 from api.http.headers import PATH_PREFIX
 from keepstep import schemas

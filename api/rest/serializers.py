@@ -3,13 +3,11 @@
 A function that uses ``copy_fields`` lists only the fields that it derives.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Sequence
 from enum import Enum
 from functools import cache
-from typing import Any, TypeVar, cast, get_type_hints
+from typing import Any, cast, get_type_hints
 
 from pydantic import TypeAdapter
 
@@ -53,10 +51,8 @@ from workers.policy.diagnosis.incidents import describe_doubt
 from workers.policy.diagnosis.verdict import has_failed
 from workers.policy.model.causes import publish_cause
 
-Answer = TypeVar("Answer")
 
-
-def copy_fields(shape: type[Answer], source: object, /, **derived: Any) -> Answer:
+def copy_fields[Answer](shape: type[Answer], source: object, /, **derived: Any) -> Answer:
     """Return an answer of the TypedDict ``shape``.
 
     Each field comes from ``derived``, or else from the attribute of that name in ``source``. Unix

@@ -4,8 +4,6 @@ Invariants: a spec never makes the server read its own files or environment; the
 files end with the request.
 """
 
-from __future__ import annotations
-
 import json
 import shlex
 import tempfile
@@ -195,7 +193,7 @@ def _validate_fields(fields: dict[str, Any]) -> JobSpec:
             data += piece.encode()
             if len(data) > body.MAX_JSON_BYTES:
                 raise _field_error("", TOO_LARGE)
-    except (RecursionError, ValueError):
+    except RecursionError, ValueError:
         raise _field_error("", "is nested too deeply, or has a number that is too long") from None
     try:
         # ``SUBMITTED`` makes a job spec require the values of its secrets.

@@ -14,8 +14,6 @@ Invariants
   body has arrived.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import re

@@ -8,8 +8,6 @@ Invariants
 - A wrong token is recorded, and delays only its sender.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import hmac

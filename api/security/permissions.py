@@ -4,8 +4,6 @@ Invariant: a request that this table lacks needs an admin. ``JobQueries.job`` th
 permission for each job's project.
 """
 
-from __future__ import annotations
-
 import re
 from typing import NamedTuple
 

@@ -4,8 +4,6 @@ through authlib.
 The provider only proves an email address. What its owner may do is in KeepStep's own list of users.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import ssl
@@ -49,7 +47,7 @@ class OidcProvider:
 
     def __init__(self, settings: ServerSettings) -> None:
         # The import is slow, so only a server with single sign-on pays for it.
-        from authlib.integrations.starlette_client import OAuth  # type: ignore[import-untyped]
+        from authlib.integrations.starlette_client import OAuth
 
         assert settings.oidc_issuer
         assert settings.oidc_client_secret

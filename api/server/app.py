@@ -3,8 +3,6 @@
 Creating it uses neither the database nor the cluster.
 """
 
-from __future__ import annotations
-
 from importlib.metadata import version
 
 from fastapi import Depends, FastAPI

@@ -6,8 +6,6 @@ free one does. With SO_REUSEPORT, only sockets of the same user can bind beside 
 cluster holds the guards while the server is down.
 """
 
-from __future__ import annotations
-
 import errno
 import logging
 import os
@@ -150,7 +148,7 @@ def _matches_host(path: Path, host: x509.GeneralName) -> bool:
         certificate = x509.load_pem_x509_certificate(path.read_bytes())
         names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
         return host in names
-    except (FileNotFoundError, ValueError, x509.ExtensionNotFound):
+    except FileNotFoundError, ValueError, x509.ExtensionNotFound:
         return False
 
 

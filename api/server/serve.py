@@ -5,8 +5,6 @@
 - SIGINT and SIGTERM stop the server, but not its jobs. Followed logs do not delay this.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import logging

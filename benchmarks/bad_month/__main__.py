@@ -5,8 +5,6 @@
 The trace has the columns start_s, node, level and class. Each strike follows a few new steps after the last one was repaired.
 """
 
-from __future__ import annotations
-
 import argparse
 import csv
 import os

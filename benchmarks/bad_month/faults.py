@@ -1,7 +1,5 @@
 """Injects the faults. Each function returns when its fault is repaired. ``victim`` is the newest step of the rank that it hits."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import time

@@ -1,7 +1,5 @@
 """Reads the ranks' own logs. Steps and times come from them, never from the system under test."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from contextlib import suppress

@@ -3,8 +3,6 @@
 The trace gives their order, their classes and their bursts. It does not say how a job would notice them, so ``SYMPTOMS`` is our choice.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterable, Mapping
 from itertools import cycle

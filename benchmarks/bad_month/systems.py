@@ -1,7 +1,5 @@
 """Runs the training under KeepStep, torchrun or Ray Train. systemd restarts the services of all three."""
 
-from __future__ import annotations
-
 import json
 import sys
 import threading

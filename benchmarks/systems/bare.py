@@ -1,7 +1,5 @@
 """Bare ranks without a supervisor: processes with the environment variables of torchrun."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager

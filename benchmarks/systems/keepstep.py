@@ -1,7 +1,5 @@
 """KeepStep on local nodes, with any script."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

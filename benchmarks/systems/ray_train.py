@@ -1,7 +1,5 @@
 """Ray Train on its own Ray cluster, with the same Ray settings as KeepStep."""
 
-from __future__ import annotations
-
 import secrets
 import tempfile
 import time

@@ -3,8 +3,6 @@
 Each system stops all processes that it started, and writes only below its given folder. All times come from this machine's clock.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

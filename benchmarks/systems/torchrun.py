@@ -1,7 +1,5 @@
 """torchrun with one agent for all ranks, c10d rendezvous and plenty of restarts."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager

@@ -1,5 +1,5 @@
 # Images: `server` for the control plane, `worker` for nodes that train, `gpu` for those with GPUs. Build from the repository's root.
-FROM python:3.11.15-slim-trixie AS base
+FROM python:3.14.8-slim-trixie AS base
 ENV KEEPSTEP_STATE_DIR=/var/lib/keepstep RAY_USAGE_STATS_ENABLED=0 PIP_NO_CACHE_DIR=1 PIP_ROOT_USER_ACTION=ignore
 # As in `keepstep head`: Ray must not kill agents when memory is short, and its logs and records stay small.
 ENV RAY_memory_monitor_refresh_ms=0 RAY_ROTATION_MAX_BYTES=8388608 RAY_ROTATION_BACKUP_COUNT=1 RAY_event_stats_print_interval_ms=3600000

@@ -74,12 +74,14 @@ class _SeekableShuffle(BufferShuffledExamplesIterable):  # type: ignore[misc]
         return self.from_plain(super().shard_data_sources(*args, **options))
 
     def _init_state_dict(self) -> dict[str, Any]:
-        self._state_dict: dict[str, Any] = deepcopy(self.ex_iterable._init_state_dict())
-        return self._state_dict
+        state: dict[str, Any] = deepcopy(self.ex_iterable._init_state_dict())
+        self._state_dict = state
+        return state
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> dict[str, Any]:
-        self._init_state_dict().update(deepcopy(state_dict))
-        return self._state_dict
+        state = self._init_state_dict()
+        state.update(deepcopy(state_dict))
+        return state
 
     def __iter__(self) -> Iterator[Any]:
         return _ShufflePass(self).rows()

@@ -403,7 +403,7 @@ SUPPORTED = {  # the oldest and the newest minor version
     "accelerate": ("1.2", "1.16"),
     "deepspeed": ("0.16", "0.20"),
     "tensorflow": ("2.18", "2.22"),
-    "tf_keras": ("2.18", "2.21"),
+    "tf_keras": ("2.18", "2.22"),
     "keras": ("3.5", "3.16"),
     "jax": ("0.5", "0.12"),
 }
@@ -414,10 +414,10 @@ TESTED = {  # all tests run with these, so a runtime prefers them
     "transformers": "5.27",
     "accelerate": "1.16",
     "deepspeed": "0.20",
-    "tensorflow": "2.21",
-    "tf_keras": "2.21",
-    "keras": "3.15",
-    "jax": "0.10",
+    "tensorflow": "2.22",
+    "tf_keras": "2.22",
+    "keras": "3.16",
+    "jax": "0.12",
 }
 _ALIASES = {"pytorch_lightning": "lightning"}
 # Scripts use these for other things too. Only our callbacks touch their internals.

@@ -20,7 +20,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from itertools import pairwise
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from keepstep.protocol.report import MeasuredSaves, RankPhase, StepTimes
 from keepstep.protocol.sanitizing import LATEST_TIME, MAX_INTEGER, MetricValue, parse_json, sanitize
@@ -431,7 +431,7 @@ class StatusPage:
             return None
         data_wait = None if math.isnan(data_wait) else data_wait
         communication = None if math.isnan(communication) else communication
-        durations = (seconds, data_wait, communication, *other_parts)
+        durations: tuple[Any, ...] = (seconds, data_wait, communication, *other_parts)
         if not all(0 <= (value or 0) < LATEST_TIME for value in durations):
             return None
         return StepTimes(step_count, *durations)

@@ -1,7 +1,7 @@
 """What the server answers: dictionaries with the names and types of the REST API.
 
 The server uses these types too, and their docstrings become its OpenAPI document. Times are ISO
-8601 in UTC with Z. On Python 3.11, pydantic accepts only the ``TypedDict`` of typing_extensions.
+8601 in UTC with Z.
 """
 
 from keepstep.schemas.accounts import (

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing_extensions import TypedDict
+from typing import TypedDict
 
 from keepstep.schemas.formats import Time
 from keepstep.schemas.jobs import Outcome

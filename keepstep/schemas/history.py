@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Literal
-
-from typing_extensions import TypedDict
+from typing import Annotated, Literal, TypedDict
 
 from keepstep.schemas.formats import SchemaKeywords, Time
 from keepstep.schemas.jobs import Event, FailureClass

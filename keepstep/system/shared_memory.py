@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ctypes
 import mmap
+import os
 import weakref
 
 from keepstep.system.compat import call_after_fork, leak
@@ -32,3 +33,10 @@ def map_populated(fd: int, size: int) -> mmap.mmap:
         length = ctypes.c_size_t(min(_PIECE_BYTES, size - start))
         _libc.madvise(ctypes.c_void_p(address + start), length, _MADV_POPULATE_WRITE)
     return memory
+
+
+def create_memory_file(name: str) -> int:
+    """Return the descriptor of a new file in memory that no folder lists. Raises OSError."""
+    if hasattr(os, "memfd_create"):  # some of conda's builds of Python lack it
+        return os.memfd_create(name)
+    return os.open("/dev/shm", os.O_TMPFILE | os.O_EXCL | os.O_RDWR, 0o600)

@@ -3,8 +3,6 @@
 The reference shows the comments of ``UserRole`` and ``Permission`` to users.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from enum import Enum, StrEnum, auto
 from typing import Any

@@ -1,7 +1,5 @@
 """Who asks, and what they may do."""
 
-from __future__ import annotations
-
 from copy import copy
 from dataclasses import dataclass, field
 from typing import Self

@@ -6,8 +6,6 @@ to such a user only if it runs as root.
 A user's limits only refuse new work. They never stop a job or delete data. Admins have none.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 

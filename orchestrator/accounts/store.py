@@ -4,8 +4,6 @@ Only the SHA-256 of a token is stored. KeepStep never deletes an audit entry, an
 to add its outcome.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence

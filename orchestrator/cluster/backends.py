@@ -1,7 +1,5 @@
 """What the server needs of a cluster. Ray provides it, and so does the simulation."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any, Protocol
 

@@ -10,8 +10,6 @@ Restarts an embedded cluster that was lost, and reconnects to an existing one.
 An "outage" is the time without a connected driver.
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 import time

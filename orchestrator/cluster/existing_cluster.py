@@ -1,7 +1,5 @@
 """Runs jobs in an existing Ray cluster that KeepStep does not manage."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Mapping
 from types import MappingProxyType

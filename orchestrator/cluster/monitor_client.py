@@ -5,8 +5,6 @@ A "recording" is an operator's file of made-up readings, which a monitor uses in
 real devices.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor

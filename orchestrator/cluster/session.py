@@ -3,14 +3,11 @@
 The files in which Ray remembers "the current cluster" are never used.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Callable, Mapping
 from concurrent.futures import wait
 from functools import partial
-from typing import TypeVar
 
 from orchestrator.cluster import tls
 from orchestrator.cluster.existing_cluster import check_reachable
@@ -56,7 +53,6 @@ QUIET_SETTINGS = {
     "RAY_kill_idle_workers_interval_ms": "2000",
 }
 
-T = TypeVar("T")
 _calls = BoundedExecutor(32)
 
 
@@ -132,7 +128,7 @@ def connect(address: str, variables: Mapping[str, str], namespace: str = "keepst
     call_with_timeout(join, CONNECT_S, partial(check_reachable, address))
 
 
-def call_with_timeout(
+def call_with_timeout[T](
     call: Callable[[], T],
     limit_s: float = CALL_S,
     check_while_waiting: Callable[[], None] = lambda: None,

@@ -4,8 +4,6 @@ head's.
 Ray itself would just time out.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 import ssl

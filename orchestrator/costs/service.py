@@ -8,8 +8,6 @@ A limit's "owner" is the job or project that has it. ``CostPass`` only marks a l
 rules in ``jobs.rules.lifecycle.stopping`` then suspend the jobs.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections import defaultdict
 from collections.abc import Collection, Sequence
@@ -52,7 +50,6 @@ from orchestrator.costs.rules.totals import (
     share_failures,
     sum_entries,
 )
-from orchestrator.costs.store import OwnerT
 from orchestrator.event_log import log_events
 from orchestrator.jobs.model.entities import Attempt, ClusterView, Job, JobEvent
 from orchestrator.jobs.rules.insights.bottleneck import (
@@ -342,7 +339,7 @@ class CostPass:
                 for key in (job.id, f"project {job.project}"):
                     running_attempts[key].append(attempt)
 
-        def check_limit(key: str, owner: OwnerT) -> OwnerT:
+        def check_limit[Owner: (Job, Project)](key: str, owner: Owner) -> Owner:
             limit = owner.cost_limit
             if limit is None:
                 return owner
@@ -422,9 +419,9 @@ class CostPass:
         missing_prices = frozenset[str]().union(*(rate.missing for _, rate in rates))
         return CurrentSpending(spent, hourly, stopping=cost_until_paused, missing=missing_prices)
 
-    def _update_limit(
-        self, owner: OwnerT, limit: CostLimit, spending: CurrentSpending, fence: int, now: float
-    ) -> OwnerT:
+    def _update_limit[Owner: (Job, Project)](
+        self, owner: Owner, limit: CostLimit, spending: CurrentSpending, fence: int, now: float
+    ) -> Owner:
         """Save the flags that ``spending`` raises on a limit, such as "reached", with their alerts.
 
         Return the owner as it is stored afterward.

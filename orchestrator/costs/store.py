@@ -8,13 +8,11 @@ that hardware, and it has a column of seconds for each bucket (a use of time, su
 recovery).
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 from functools import lru_cache
-from typing import Any, TypeVar
+from typing import Any
 
 from pydantic import TypeAdapter
 from pydantic_core import from_json
@@ -52,8 +50,6 @@ from orchestrator.nodes.model.records import DAY
 from orchestrator.notifications.rules import Notification
 from orchestrator.notifications.store import add_notifications
 from workers.contract.messages import TIMED_BUCKETS, FailureClass
-
-OwnerT = TypeVar("OwnerT", Job, Project)
 
 TINY_STEPS = 1e-6  # above the rounding error of steps that are spread over periods
 _SHARES = TypeAdapter(tuple[HardwareShare, ...])
@@ -282,14 +278,14 @@ class SqlCostLimits:
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
 
-    def save(
+    def save[Owner: (Job, Project)](
         self,
-        owner: OwnerT,
+        owner: Owner,
         limit: CostLimit,
         events: Sequence[JobEvent],
         notifications: Sequence[Notification],
         fence: int,
-    ) -> OwnerT | None:
+    ) -> Owner | None:
         """Save the cost limit of a job or project, with its events and notifications.
 
         Return the owner with its new limit. If the stored limit is no longer the one in ``owner``,

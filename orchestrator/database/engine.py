@@ -8,8 +8,6 @@
   standby.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import sqlite3
@@ -96,7 +94,7 @@ def sqlite_path(url: str | URL) -> Path | None:
     """
     try:
         parsed = make_url(url)
-    except (ArgumentError, ValueError):
+    except ArgumentError, ValueError:
         return None
     if parsed.get_backend_name() != "sqlite" or parsed.database in (None, "", ":memory:"):
         return None

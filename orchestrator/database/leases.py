@@ -8,8 +8,6 @@ any server before it. The database and the coordinators refuse lower fences, so 
 do no harm.
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 import time

@@ -8,8 +8,6 @@ output never makes a write fail.
 A cursor holds the key of a page's last row, so new rows never shift the next page.
 """
 
-from __future__ import annotations
-
 import base64
 import binascii
 import json
@@ -17,7 +15,7 @@ import logging
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import asdict, fields, is_dataclass
 from functools import cache, lru_cache
-from typing import Any, TypeVar
+from typing import Any
 
 from pydantic import TypeAdapter
 from pydantic_core import PydanticSerializationError, from_json, to_json
@@ -31,7 +29,6 @@ from orchestrator.jobs.spec.job_spec import JobSpec
 from orchestrator.jobs.spec.value_types import STORED
 from workers.contract.messages import Incident, RankReport
 
-T = TypeVar("T")
 _log = logging.getLogger(__name__)
 
 CursorKey = tuple[int | float | str, ...]
@@ -53,7 +50,7 @@ def decode_cursor(kind: str, cursor: str, shape: tuple[type, ...]) -> CursorKey:
         # ``encode_cursor`` strips the padding of base64, so put it back.
         padded = cursor.encode("ascii") + b"=" * (-len(cursor) % 4)
         made_for, *key = json.loads(base64.b64decode(padded, altchars=b"-_", validate=True))
-    except (ValueError, TypeError, binascii.Error):
+    except ValueError, TypeError, binascii.Error:
         # Malformed text gets the same error below as a cursor of another list.
         made_for = None
         key = []
@@ -110,7 +107,7 @@ def require_readable(cls: type, table: Table, records: Iterable[Any]) -> list[di
     return rows
 
 
-def decode_row(cls: type[T], table: Table, columns: Mapping[str, Any]) -> T:
+def decode_row[T](cls: type[T], table: Table, columns: Mapping[str, Any]) -> T:
     """Return the ``cls`` that is stored in ``columns``. Raises UnreadableRecordError."""
     try:
         values = decode_columns(table, columns)
@@ -195,7 +192,7 @@ def name_columns(table: Table, columns: Sequence[Any]) -> dict[str, Any]:
     return dict(zip(table.columns.keys(), columns, strict=True))
 
 
-def decode_readable_rows(cls: type[T], table: Table, rows: Sequence[Sequence[Any]]) -> list[T]:
+def decode_readable_rows[T](cls: type[T], table: Table, rows: Sequence[Sequence[Any]]) -> list[T]:
     """Return the readable rows.
 
     Unreadable ones are logged and skipped, so that the rest of a list stays visible.

@@ -6,8 +6,6 @@ leaves the old schema intact.
 A copy works between SQLite and PostgreSQL in any direction. A backup is a copy in a SQLite file.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from importlib.metadata import version
@@ -193,7 +191,7 @@ def find_schema_drift(engine: Engine) -> list[str]:
         comparison = compare_metadata(
             MigrationContext.configure(connection, opts=options), METADATA
         )
-    differences = []
+    differences: list[Any] = []
     for item in comparison:
         # Alembic reports the changes of one column as a list.
         differences += item if isinstance(item, list) else [item]

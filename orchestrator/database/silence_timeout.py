@@ -4,15 +4,11 @@ A paused machine or stopped process enforces none of its own timeouts, while its
 accepts data. Only the client can notice.
 """
 
-from __future__ import annotations
-
 import time
-from typing import Any, TypeVar
+from typing import Any
 
 import psycopg
 from psycopg.abc import PQGen
-
-T = TypeVar("T")
 
 
 class ServerSilent(psycopg.OperationalError):
@@ -31,10 +27,10 @@ class TimeoutConnection(psycopg.Connection[Any]):
 
     silence_limit_s: float | None = 20.0  # longer than statement_timeout
 
-    def wait(self, gen: PQGen[T], *limits: Any, **more: Any) -> T:
+    def wait[T](self, gen: PQGen[T], *limits: Any, **more: Any) -> T:
         return super().wait(self._limit_silence(gen), *limits, **more)
 
-    def _limit_silence(self, gen: PQGen[T]) -> PQGen[T]:
+    def _limit_silence[T](self, gen: PQGen[T]) -> PQGen[T]:
         """Wrap psycopg's generator for one operation, and raise ServerSilent after a long silence.
 
         That generator yields the I/O that it waits for. psycopg resumes it several times a second,

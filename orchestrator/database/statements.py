@@ -4,8 +4,6 @@ Statements that every reconciler pass runs are cached, because building one take
 running it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from functools import cache

@@ -6,8 +6,6 @@
 - Deleting a job deletes all its rows, except its periods and its entries in the audit log.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from sqlalchemy import (

@@ -4,8 +4,6 @@ server's keys.
 The first key encrypts and every key decrypts, so that keys can be rotated.
 """
 
-from __future__ import annotations
-
 import json
 import threading
 from collections.abc import Callable, Mapping, Sequence

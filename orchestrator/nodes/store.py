@@ -5,8 +5,6 @@ A job's metric history cannot hold GPU use: it is ordered by step, and a GPU als
 steps.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 from collections import defaultdict

@@ -6,8 +6,6 @@ for a person has the sentences of the status.
 The same rules say which of KeepStep's own changes go into the audit log.
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Sequence

@@ -10,8 +10,6 @@
   library or a target.
 """
 
-from __future__ import annotations
-
 import base64
 import html
 import json
@@ -95,7 +93,7 @@ def check_url(url: str) -> None:
         return
     try:
         host = httpx.URL(url).host
-    except (httpx.InvalidURL, ValueError):
+    except httpx.InvalidURL, ValueError:
         host = ""
     if not host:
         raise DeliveryError("has no valid host and port; write it as https://host/path")

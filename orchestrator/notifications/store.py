@@ -1,7 +1,5 @@
 """Targets, and the outbox with the notifications that wait for each."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import product
 from typing import Any

@@ -4,8 +4,6 @@ Resources are amounts by name. Times are Unix seconds. ``jobs.rules.lifecycle.av
 the rules for what a job remembers about its nodes and its speed.
 """
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_right
 from collections.abc import Iterable, Mapping

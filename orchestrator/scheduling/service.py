@@ -1,7 +1,5 @@
 """Answers dry runs: where a job would run, or why it would wait."""
 
-from __future__ import annotations
-
 import threading
 from dataclasses import replace
 

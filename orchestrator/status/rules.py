@@ -5,13 +5,11 @@ Invariant: one outage is one item. A node's item also says what became of the jo
 Notifications use the same sentences. Times are Unix seconds.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import groupby
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 from urllib.parse import quote
 
 from keepstep.common.formatting import (
@@ -32,8 +30,6 @@ from orchestrator.nodes.rules.advice import NodeAdvice
 from orchestrator.nodes.rules.repairs import choose_remedy
 from workers.contract.messages import FollowUp, Incident
 from workers.policy.model.causes import FailureCause, publish_cause
-
-T = TypeVar("T")
 
 MAX_EXCERPT_CHARS = 400  # enough for our own messages, which end with their remedy
 # What ends each wait that KeepStep cannot end itself.
@@ -309,7 +305,7 @@ def sum_up(world: StatusInput, now: float) -> tuple[list[StatusItem], list[Statu
     return _fold(needs), _fold(sorted(handled, key=lambda item: -item.at))
 
 
-def group_by(values: Iterable[T], key: Callable[[T], Hashable]) -> dict[Hashable, list[T]]:
+def group_by[T](values: Iterable[T], key: Callable[[T], Hashable]) -> dict[Hashable, list[T]]:
     groups = defaultdict(list)
     for value in values:
         groups[key(value)].append(value)

@@ -1,7 +1,5 @@
 """Reads what the status is based on, as far as the principal may view it."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

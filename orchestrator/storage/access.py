@@ -7,8 +7,6 @@ Projects may have Unix users of their own, which must still reach their jobs' fi
 stays closed.
 """
 
-from __future__ import annotations
-
 import os
 import stat
 from contextlib import suppress

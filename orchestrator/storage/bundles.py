@@ -8,8 +8,6 @@ A bundle under its final name is complete, checked and never changes. Partial fi
 server are removed by ``remove_parts``.
 """
 
-from __future__ import annotations
-
 import gzip
 import hashlib
 import logging
@@ -255,7 +253,7 @@ class BundleStore:
         try:
             with self.open(sha) as archive:
                 return archive.namelist()
-        except (OSError, zipfile.BadZipFile):
+        except OSError, zipfile.BadZipFile:
             return None
 
     def read_commit(self, sha: str) -> CodeCommit | None:
@@ -307,7 +305,7 @@ class BundleStore:
     def _was_written_before(self, name: str, moment: float) -> bool:
         try:
             return bool(self._fs.modified(f"{self._root}/{name}").timestamp() < moment)
-        except (FileNotFoundError, NotImplementedError):
+        except FileNotFoundError, NotImplementedError:
             # Removed, or in storage without times, which keeps all bundles.
             return False
 

@@ -6,13 +6,10 @@ A download is streamed as a tar, and checked against the manifest. If a file is 
 breaks off, so a client that knows its size sees that it is incomplete.
 """
 
-from __future__ import annotations
-
 import tarfile
 import time
 from collections.abc import Callable, Generator
 from dataclasses import dataclass
-from typing import TypeVar
 
 import xxhash
 
@@ -33,8 +30,6 @@ from workers.storage.folders import (
 from workers.storage.records import require_mounted
 from workers.system.background import BoundedExecutor
 from workers.system.unix_users import FileUser, file_rights_of
-
-T = TypeVar("T")
 
 BLOCK = tarfile.BLOCKSIZE
 RECORD = tarfile.RECORDSIZE
@@ -140,7 +135,7 @@ class StoredCheckpoints:
             try:
                 with file_rights_of(user):
                     return catalog.inspect_checkpoint(url, world_size)
-            except (FileNotFoundError, NotADirectoryError):
+            except FileNotFoundError, NotADirectoryError:
                 return None
             except PermissionError as error:
                 if user is not None:
@@ -224,7 +219,7 @@ class StoredCheckpoints:
                 "because they are in use or protected"
             )
 
-    def _call_storage(
+    def _call_storage[T](
         self,
         ask: Callable[[], T],
         calls: BoundedExecutor | None = None,

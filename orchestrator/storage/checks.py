@@ -9,8 +9,6 @@ A node proves that it shares the storage by an exchange of two files. See
 ``workers.health.storage_proof``.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass

@@ -6,8 +6,6 @@ Outputs are listed in manifests. The script's own folders are walked in local st
 storage, the nodes copy them as versions, and list those in indexes.
 """
 
-from __future__ import annotations
-
 import posixpath
 import stat
 import tarfile

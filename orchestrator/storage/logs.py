@@ -8,8 +8,6 @@ so on. A part may have a file of times beside it.
   can be read.
 """
 
-from __future__ import annotations
-
 import io
 import os
 import re
@@ -18,7 +16,7 @@ from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import lru_cache, partial
-from typing import IO, NamedTuple, TypeVar
+from typing import IO, NamedTuple
 
 from keepstep.frameworks.registry import LOST_PEER_ABORTS
 from workers.contract.names import PREPARATION_LOGS
@@ -51,7 +49,6 @@ ERROR_STARTS = [
     )
 ]
 SURVIVED_NS = 5 * 10**9  # a rank that still prints this long after an error has survived it
-T = TypeVar("T")
 
 
 @dataclass(frozen=True)
@@ -94,7 +91,7 @@ class LogFile:
             else unknown
         )
 
-    def _read_unless_moved(
+    def _read_unless_moved[T](
         self, listed: StoredFile, read: Callable[[IO[bytes]], T], if_moved: T
     ) -> T:
         """Open a file and return ``read(file)``, or ``if_moved`` if rotation has replaced it."""

@@ -1,7 +1,5 @@
 """Reads a job's metrics for the API. They are in the job's folder, so this needs no cluster."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 

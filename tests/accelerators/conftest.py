@@ -1,7 +1,5 @@
 """Launchers whose ranks have the simulated device."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing
 

@@ -1,7 +1,5 @@
 """What a rank's program can ask either test device."""
 
-from __future__ import annotations
-
 import ctypes
 import sys
 

@@ -1,7 +1,5 @@
 """What tests on both devices share."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

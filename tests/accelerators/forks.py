@@ -1,7 +1,5 @@
 """Jobs under a real launcher whose imports may start a device."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Runs ranks of a GPU job, and returns their verdicts."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 from pathlib import Path

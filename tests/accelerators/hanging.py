@@ -1,7 +1,5 @@
 """Runs programs/hang.py under a real launcher, and applies the rules to the evidence."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tensor subclasses like those of libraries for low precision."""
 
-from __future__ import annotations
-
 from enum import Enum
 from typing import NamedTuple
 

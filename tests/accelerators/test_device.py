@@ -1,7 +1,5 @@
 """Each rank gets its own device, or stays on the CPU."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

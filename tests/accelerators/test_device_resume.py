@@ -1,7 +1,5 @@
 """State on a device comes back on that device, in the tensors that exist, bit for bit."""
 
-from __future__ import annotations
-
 import json
 import runpy
 import signal

@@ -1,7 +1,5 @@
 """An import that starts the device costs a cold start, never the job."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

@@ -3,8 +3,6 @@
 recorded/ has what the CUDA build of PyTorch printed on the stand-in, with shorter paths and only the first of the C++ frames.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

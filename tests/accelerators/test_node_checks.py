@@ -1,7 +1,5 @@
 """A node's active checks work on any accelerator."""
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Process groups on the simulated device: CPU tensors, hangs and the network interface."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

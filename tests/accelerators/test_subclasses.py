@@ -1,7 +1,5 @@
 """Tensor subclasses are saved as the tensors inside them. test_device_resume.py trains with them."""
 
-from __future__ import annotations
-
 import math
 from pathlib import Path
 from typing import Any

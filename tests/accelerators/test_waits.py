@@ -1,7 +1,5 @@
 """The host waits for the simulated device only for a snapshot, and still no metric is lost or read early."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

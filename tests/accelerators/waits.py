@@ -1,7 +1,5 @@
 """Checks that both devices must pass: how often the host waits, and snapshots into page-locked memory."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from tests.accelerators.devices import PROGRAMS

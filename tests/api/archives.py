@@ -1,7 +1,5 @@
 """Builds ZIP archives to upload."""
 
-from __future__ import annotations
-
 import io
 import warnings
 import zipfile

@@ -1,7 +1,5 @@
 """Texts that are hard to pass on or to show safely."""
 
-from __future__ import annotations
-
 import unicodedata
 
 HOSTILE = '"><img src=x onerror=alert(1)>'

@@ -1,7 +1,5 @@
 """A real server on a real port, with a real SQLite store. Without a ``cluster`` fixture, it accepts jobs but never starts them."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import socket

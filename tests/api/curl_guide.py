@@ -1,7 +1,5 @@
 """The shell commands in docs/how-to/rest.md."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

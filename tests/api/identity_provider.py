@@ -1,9 +1,8 @@
 """A real OpenID Connect provider on this machine."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
+from operator import attrgetter
 
 import pytest
 
@@ -11,6 +10,7 @@ import pytest
 @contextmanager
 def identity_provider() -> Iterator[str]:
     """Yield its address."""
+    from authlib.oauth2 import OAuth2Request
     from oidc_provider_mock import User, run_server_in_thread
 
     claims = {
@@ -23,5 +23,7 @@ def identity_provider() -> Iterator[str]:
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("AUTHLIB_INSECURE_TRANSPORT", "1")
         patch.setenv("NO_PROXY", "localhost")
+        for name in ("redirect_uri", "data"):  # the provider still reads them where Authlib had them before 1.10
+            patch.setattr(OAuth2Request, name, property(attrgetter(f"payload.{name}")), raising=False)
         with run_server_in_thread(require_nonce=True, user_claims=[User(sub=sub, claims=one) for sub, one in claims.items()]) as provider:
             yield f"http://localhost:{provider.server_port}"

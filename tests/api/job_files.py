@@ -1,7 +1,5 @@
 """Gives a server without a cluster a job with stored outputs."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from tests.api.conftest import Running

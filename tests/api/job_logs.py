@@ -1,7 +1,5 @@
 """Writes a job's log files as its ranks would, and reads them through the server."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path

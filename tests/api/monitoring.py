@@ -1,7 +1,5 @@
 """Scrapes the server's metrics and receives its webhooks."""
 
-from __future__ import annotations
-
 import json
 import threading
 from collections.abc import Iterator

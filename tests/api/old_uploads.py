@@ -1,7 +1,5 @@
 """Writes an upload as release 0.3 has stored it."""
 
-from __future__ import annotations
-
 import json
 from hashlib import sha256
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Gives a server without a cluster the checkpoints, prices and job states that a test needs."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The documentation is up to date. Its hand-written tables list every error code, client method and metric, and no others."""
 
-from __future__ import annotations
-
 import ast
 import os
 import re

@@ -3,8 +3,6 @@
 Use the ``server`` fixture if you can: a new cluster and its import of a framework cost more than most tests.
 """
 
-from __future__ import annotations
-
 import io
 import json
 import os
@@ -80,7 +78,7 @@ class Server:
                 base_url=address, headers={"Authorization": f"Bearer {token}"}, timeout=30, verify=verify, trust_env=False
             )
             return self.http.get("/readyz").status_code == 200
-        except (OSError, ValueError, httpx.HTTPError):
+        except OSError, ValueError, httpx.HTTPError:
             return False
 
     def kill(self) -> None:

@@ -5,8 +5,6 @@ around it is the real server; the calls are those of SQLAlchemy and Ray that cha
 are made by the server's driver, python crashing.py FOLDER --driver FD, which takes the server along.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

@@ -1,7 +1,5 @@
 """KeepStep on machines of namespaces, installed by the commands in the README."""
 
-from __future__ import annotations
-
 import re
 import shlex
 import ssl

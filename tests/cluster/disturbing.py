@@ -1,7 +1,5 @@
 """Disturbs a running job with faults, and with the commands of users and operators."""
 
-from __future__ import annotations
-
 import os
 import signal
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Runs `keepstep port-forward`, and a job with a web server."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -4,8 +4,6 @@ A machine sees the files of this one. What it writes stays on its own disk, and 
 a network file system. Needs root, overlayfs, systemd, iproute2 and util-linux.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

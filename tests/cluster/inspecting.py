@@ -1,7 +1,5 @@
 """Looks at a cluster from outside: Ray's view, open ports, processes, and the steps that ranks have noted."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import subprocess

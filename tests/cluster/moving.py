@@ -1,7 +1,5 @@
 """A job that changes its nodes, and the checks that its training was not changed by that."""
 
-from __future__ import annotations
-
 import json
 from collections import defaultdict
 from typing import Any

@@ -1,7 +1,5 @@
 """A job with large shards, random kills at its most delicate moments, and the check that its training was not changed by them."""
 
-from __future__ import annotations
-
 import random
 import time
 from collections.abc import Callable, Mapping

@@ -4,8 +4,6 @@ It gives the dashboard data to show. Every group trains. With ``grows``, each lo
 event; otherwise nothing changes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import multiprocessing
 import os

@@ -1,7 +1,5 @@
 """The Dockerfile and the compose file of deploy/containers."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

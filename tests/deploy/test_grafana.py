@@ -1,7 +1,5 @@
 """The dashboard and the alerts of deploy/grafana work with the metrics that a server really has."""
 
-from __future__ import annotations
-
 import json
 import math
 import re

@@ -1,7 +1,5 @@
 """The chart, as Helm renders it. tests/kubernetes/test_chart.py installs it."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import subprocess

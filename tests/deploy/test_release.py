@@ -1,7 +1,5 @@
 """The release workflow agrees with the package, the Dockerfile and the chart on names and versions."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

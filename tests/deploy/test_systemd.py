@@ -1,7 +1,5 @@
 """The units of --service are valid, protected, and never stop a training because of something else."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

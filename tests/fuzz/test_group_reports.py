@@ -1,7 +1,5 @@
 """Whatever agents and coordinators report, the server decides, saves, reads its rows back, and answers."""
 
-from __future__ import annotations
-
 import json
 import random
 from dataclasses import replace

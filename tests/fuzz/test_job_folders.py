@@ -1,7 +1,5 @@
 """Whatever a job leaves in its folder, the server reads it, or says that it is damaged."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import zlib

@@ -1,7 +1,5 @@
 """Whatever a rank writes, its agent and its coordinator go on, and pass on only valid values."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import asdict, replace
 from pathlib import Path

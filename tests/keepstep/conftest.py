@@ -1,7 +1,5 @@
 """A folder for the snapshots and status pages of a few ranks, as an agent and the ranks would leave them."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import tempfile

@@ -1,7 +1,5 @@
 """Starts real ranks as an agent would: shared memory, boards, environment, and a store that outlives the ranks."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

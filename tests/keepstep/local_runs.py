@@ -1,7 +1,5 @@
 """Makes a ``Run`` in the test's own process, and reads or stores what runs leave in shared memory."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Nodes with shared memory, snapshots, a real port and the agent's fetch, without Ray and without processes."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

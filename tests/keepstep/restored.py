@@ -1,7 +1,5 @@
 """Reads saved state as a rank would, with a copy of every array."""
 
-from __future__ import annotations
-
 import tempfile
 from collections.abc import Sequence
 from dataclasses import replace

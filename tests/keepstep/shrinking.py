@@ -1,7 +1,5 @@
 """Reads what ``programs/train_shrinking.py`` leaves in its folder."""
 
-from __future__ import annotations
-
 import json
 from collections import defaultdict
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Stands in for the cluster around one rank of ``tests/promises/scripts``, so that a kill and a resume take a second."""
 
-from __future__ import annotations
-
 import signal
 from dataclasses import dataclass
 from pathlib import Path

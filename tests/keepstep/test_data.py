@@ -1,7 +1,5 @@
 """The order of training data: each sample once per epoch, the same for any number of ranks, resumable at every batch."""
 
-from __future__ import annotations
-
 import random
 from typing import Any
 

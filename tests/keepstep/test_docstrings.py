@@ -1,7 +1,5 @@
 """The examples in the docstrings of the training API."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

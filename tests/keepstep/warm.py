@@ -1,7 +1,5 @@
 """Ranks that a real launcher forks, so that a generation takes a fraction of a second; otherwise as group.Group."""
 
-from __future__ import annotations
-
 import json
 import os
 import socket

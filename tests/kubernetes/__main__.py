@@ -6,8 +6,6 @@ python -m tests.kubernetes reload           build the images again; new pods get
 python -m tests.kubernetes down             end the cluster
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Stand-ins for CoreDNS and a storage class, whose images would need a registry."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """The main process inside the cluster's namespaces. It starts the control plane and the nodes, and then serves DNS and volumes."""
 
-from __future__ import annotations
-
 import os
 import resource
 import secrets

@@ -1,7 +1,5 @@
 """Groups of cgroup v1 below those of this process, so that its limits also hold for the cluster."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """What tests can do with the running cluster. The fixture ``kubernetes`` is a ``Kubernetes``."""
 
-from __future__ import annotations
-
 import json
 import shlex
 import subprocess

@@ -1,7 +1,5 @@
 """A real Kubernetes with KeepStep's images. The first test also waits for downloads and builds, so each needs a long timeout."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

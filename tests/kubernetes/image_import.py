@@ -1,7 +1,5 @@
 """Import the built images into a containerd."""
 
-from __future__ import annotations
-
 import json
 import tarfile
 import tempfile

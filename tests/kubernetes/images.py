@@ -1,7 +1,5 @@
 """Build KeepStep's images from this checkout with Podman, in a storage of their own."""
 
-from __future__ import annotations
-
 import ast
 import re
 import shutil
@@ -67,7 +65,8 @@ def provide_public_image(name: str, stand_in: str) -> None:
         podman("pull", name)
     except PodmanError:
         print(f"Cannot pull {name}. Building a stand-in.", flush=True)
-        _build(stand_in, name, f"--build-context=debian={_bootstrap_debian()}", f"--build-context=programs={DEB}/usr/bin", STAND_INS)
+        contexts = {"debian": _bootstrap_debian(), "interpreter": _fetch_python(), "programs": DEB / "usr/bin"}
+        _build(stand_in, name, *(f"--build-context={context}={folder}" for context, folder in contexts.items()), STAND_INS)
 
 
 def _build(target: str, name: str, *arguments: str | Path) -> None:
@@ -79,12 +78,22 @@ def _bootstrap_debian() -> Path:
     if not debian.exists():
         partial = CACHE / "debian.partial"
         shutil.rmtree(partial, ignore_errors=True)
-        command = ["debootstrap", "--variant=minbase", "--include=python3-venv,ca-certificates", "bookworm", partial]
+        command = ["debootstrap", "--variant=minbase", "--include=ca-certificates", "bookworm", partial]
         subprocess.run(["unshare", "--mount", *command], env=tool_environment(), check=True)
         for package in partial.glob("var/cache/apt/archives/*.deb"):
             package.unlink()
         partial.rename(debian)
     return debian
+
+
+def _fetch_python() -> Path:
+    """Return a folder with the images' Python, made to run from /usr/local. Debian's own is too old."""
+    version = (ROOT / ".python-version").read_text().strip()
+    folder = CACHE / f"python-{version}"
+    if not folder.exists():
+        create = ["micromamba", "create", "-qy", "--always-copy", "--relocate-prefix=/usr/local", "-p", folder, "-c", "conda-forge"]
+        subprocess.run([*create, f"python={version}", "pip"], check=True)
+    return folder
 
 
 def _mount_pip_settings() -> list[str]:

@@ -4,8 +4,6 @@ A keeper process holds its namespaces. It cleans up when its standard input clos
 If the keeper itself is killed, the kernel ends the cluster, and the next start removes the files and empty cgroups.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import select
@@ -67,7 +65,8 @@ def _keep_cluster() -> None:
     unshare = psutil.Popen(command, env=cluster_environment(), stdin=subprocess.DEVNULL, preexec_fn=lambda: cgroups.join_groups(groups))
     try:
         UNSHARE_PID.write_text(str(unshare.pid))
-        select.select([sys.stdin, os.pidfd_open(unshare.pid)], [], [])
+        while unshare.poll() is None and not select.select([sys.stdin], [], [], 0.2)[0]:
+            pass
     finally:
         while unshare.poll() is None:  # it waits for the init, which takes all other processes with it
             with suppress(psutil.NoSuchProcess):

@@ -1,8 +1,6 @@
 """Relay a port of our loopback into another network namespace."""
 
-from __future__ import annotations
-
-import ctypes
+import os
 import socket
 import socketserver
 import threading
@@ -34,8 +32,7 @@ def relay_port(namespace: Path, target: tuple[str, int]) -> Iterator[int]:
 
 def _move_thread(namespace: Path) -> None:
     with namespace.open() as file:
-        if ctypes.CDLL(None, use_errno=True).setns(file.fileno(), 0) != 0:  # os.setns needs Python 3.12
-            raise OSError(ctypes.get_errno(), f"cannot enter {namespace}")
+        os.setns(file)
 
 
 def _copy(source: socket.socket, target: socket.socket) -> None:

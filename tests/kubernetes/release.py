@@ -1,7 +1,5 @@
 """An installation of the chart, with the helpers of the cluster tests."""
 
-from __future__ import annotations
-
 import json
 import uuid
 from base64 import b64decode

@@ -1,7 +1,5 @@
 """The chart on a real Kubernetes. One sharded job lives through all faults."""
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Callable

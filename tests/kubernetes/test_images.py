@@ -1,7 +1,5 @@
 """The images of deploy/containers/Dockerfile, really built."""
 
-from __future__ import annotations
-
 import json
 import secrets
 import shutil

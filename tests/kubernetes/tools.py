@@ -1,7 +1,5 @@
 """Fetch the programs of a Kubernetes cluster into a folder. Nothing is installed on the machine."""
 
-from __future__ import annotations
-
 import os
 import platform
 import shutil

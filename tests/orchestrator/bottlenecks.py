@@ -1,7 +1,5 @@
 """Finds the bottleneck of a job from the step times of its ranks."""
 
-from __future__ import annotations
-
 from keepstep.protocol.report import StepTimes
 from orchestrator.jobs.model.entities import Attempt
 from orchestrator.jobs.model.states import AttemptState

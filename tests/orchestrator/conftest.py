@@ -1,7 +1,5 @@
 """A control plane to test, and empty databases. A test of a store runs on SQLite and on a real PostgreSQL server."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Callable, Iterator
 from pathlib import Path

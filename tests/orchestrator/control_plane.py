@@ -1,7 +1,5 @@
 """A control plane over the real store and a simulated cluster without faults."""
 
-from __future__ import annotations
-
 import threading
 import zipfile
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Helpers that run a lifecycle decision and summarize its result."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import Any
 

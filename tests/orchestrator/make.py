@@ -1,7 +1,5 @@
 """Factories for the jobs, attempts, nodes and reports in the tables of the core tests."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from orchestrator.accounts.principal import first_admin

@@ -1,7 +1,5 @@
 """A backup holds one moment of the database, and comes back in either kind of database. A restore loses nothing."""
 
-from __future__ import annotations
-
 import shutil
 import sqlite3
 import threading

@@ -1,7 +1,5 @@
 """Runs a script without a server, an agent or a fault. Its weights are what a job must end with."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """A real cluster as its users see it: the command line, and REST through ``keepstep.Client``."""
 
-from __future__ import annotations
-
 import shlex
 import shutil
 import subprocess

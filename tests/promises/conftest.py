@@ -1,7 +1,5 @@
 """The promises of docs/promises.md, one file for each. These tests use only REST, the command line and ``import keepstep``."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """Real faults, caused through the operating system. They hit only the processes and files of the test's own cluster."""
 
-from __future__ import annotations
-
 import math
 import os
 import signal

@@ -1,7 +1,5 @@
 """Promise 1: what runs without KeepStep runs with it, with the same numbers. A script that would be saved wrongly is stopped."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 from pathlib import Path

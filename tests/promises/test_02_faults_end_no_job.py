@@ -1,7 +1,5 @@
 """Promise 2: a fault of the infrastructure never ends a job. The job moves, shrinks or waits."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from pathlib import Path
 

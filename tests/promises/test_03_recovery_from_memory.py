@@ -3,8 +3,6 @@
 The tests of promise 4 show this for a lost node, in each framework.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from tests.promises import faults

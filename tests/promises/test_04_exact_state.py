@@ -1,7 +1,5 @@
 """Promise 4: the state that KeepStep was given comes back bit for bit. Where a step is repeated, it checks the resume."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Promise 5: a valid checkpoint is never lost, and wrong state is never loaded: none half-written, damaged, or another training's."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

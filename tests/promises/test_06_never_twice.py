@@ -1,7 +1,5 @@
 """Promise 6: a job never runs twice. Each scenario that finishes a job checks this too."""
 
-from __future__ import annotations
-
 import signal
 
 import pytest

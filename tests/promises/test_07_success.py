@@ -1,7 +1,5 @@
 """Promise 7: SUCCEEDED means that the training finished. For a command whose steps KeepStep cannot see, it means exit code 0."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

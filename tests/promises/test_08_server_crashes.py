@@ -1,7 +1,5 @@
 """Promise 8: an acknowledged request survives a crash, and training survives the server."""
 
-from __future__ import annotations
-
 import os
 import signal
 

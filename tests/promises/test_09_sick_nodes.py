@@ -1,7 +1,5 @@
 """Promise 9: a sick node is taken out, repaired if the operator allows it, and returns only after a check."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

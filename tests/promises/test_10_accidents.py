@@ -1,7 +1,5 @@
 """Promise 10: no accident of one job stops another job or the server."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.promises import faults

@@ -1,7 +1,5 @@
 """Promises 1 and 4 for the habits of real scripts, without a cluster: after a kill, equal weights or a named warning."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

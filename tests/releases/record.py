@@ -3,8 +3,6 @@
 Run it once for each release. Never change the files of an earlier one.
 """
 
-from __future__ import annotations
-
 import json
 import shutil
 import subprocess

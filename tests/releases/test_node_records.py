@@ -1,7 +1,5 @@
 """A node's record of 0.3 keeps its cordons and conditions."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import asdict
 from pathlib import Path

@@ -1,7 +1,5 @@
 """This version opens what each release left on disk, and gives the same answers. tests/cluster/server/test_upgrade.py resumes a job."""
 
-from __future__ import annotations
-
 import importlib
 import json
 import shutil

@@ -1,7 +1,5 @@
 """Values of 0.3 that no longer exist are replaced in its database."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

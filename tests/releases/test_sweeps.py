@@ -10,8 +10,6 @@ Release 0.3 wrote ``sweeps.db`` with its own store and loops, on a simulated nod
 The study lm-preflight has ended, and big-preflight runs its first trial.
 """
 
-from __future__ import annotations
-
 import shutil
 import sqlite3
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Upgrades a changed copy of the database of 0.3."""
 
-from __future__ import annotations
-
 import shutil
 import sqlite3
 from contextlib import closing

@@ -3,8 +3,6 @@
 Ranks step together; one that ended or hangs holds up the others, and those that wait for an ended one fail in consequence.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Compares the ledger in the database with what really happened, on the simulation's own clock."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 

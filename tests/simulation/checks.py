@@ -3,8 +3,6 @@
 Safety is checked at each save, against the row that was there before; liveness when faults have stopped.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from contextlib import closing
 from typing import Any

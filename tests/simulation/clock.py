@@ -1,7 +1,5 @@
 """Simulated time, the dice of one run, and actions that take no time."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from concurrent.futures import Future

@@ -1,7 +1,5 @@
 """A simulated Ray: Groups and Nodes over simulated groups; calls get lost, come late or twice, or are not answered."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 from orchestrator.errors import LeaseLost, Unavailable

@@ -4,8 +4,6 @@ Only this file knows the coordinator's state, observations and actions. It trans
 sees the reports that it publishes, and what its orders do to agents and storage.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Collection
 from typing import TYPE_CHECKING

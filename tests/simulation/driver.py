@@ -1,7 +1,5 @@
 """One simulated run: users, faults and the real control loop over the real store, then a calm in which everything must end."""
 
-from __future__ import annotations
-
 import math
 import threading
 from collections.abc import Callable

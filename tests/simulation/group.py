@@ -1,7 +1,5 @@
 """A simulated group: its ranks train, its faults happen, and each start, checkpoint and report is checked against what is true."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Collection
 

@@ -1,7 +1,5 @@
 """The shared memory that simulated groups leave on their nodes until the server removes it."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from tests.simulation.agents import SimAgent

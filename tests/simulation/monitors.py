@@ -1,7 +1,5 @@
 """Simulated node monitors. The shipped health rules say what each fault asks of the server."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from functools import cache

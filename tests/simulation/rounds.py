@@ -3,8 +3,6 @@
 The checks run after each event that destroys bytes, so they hold for a kill at any moment. Some kills also start a new generation.
 """
 
-from __future__ import annotations
-
 import heapq
 import itertools
 import random

@@ -1,7 +1,5 @@
 """A simulation without random faults, for tests that choose what happens. Unless they get a job's number, these ask about the first job."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Compares the shortcuts of the control loop with the full rules, and with a read of all rows."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

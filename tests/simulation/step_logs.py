@@ -1,7 +1,5 @@
 """What the scripts themselves would log: where they started, and the steps that they really made."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from dataclasses import dataclass
 from itertools import pairwise

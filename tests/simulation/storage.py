@@ -1,7 +1,5 @@
 """The simulated storage of all jobs, which may be slow, full or away."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from keepstep.snapshot.checkpoint_format import age_key

@@ -1,7 +1,5 @@
 """The simulation must stay valid through any rewrite of the coordinator, so it looks only from outside."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

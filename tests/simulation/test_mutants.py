@@ -1,7 +1,5 @@
 """The simulation finds broken rules. Each test removes one rule from the product, and a checker must detect that."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Seeded simulation of the rounds. It takes ``--sim-seeds`` and ``--sim-seed`` like that of the control loop."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from itertools import pairwise

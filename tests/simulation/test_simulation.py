@@ -1,7 +1,5 @@
 """Seeded simulation of the whole control loop: ``--sim-seeds N`` runs seeds 0 to N - 1, ``--sim-seed S`` repeats one."""
 
-from __future__ import annotations
-
 import logging
 
 import pytest

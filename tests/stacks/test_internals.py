@@ -1,7 +1,5 @@
 """The libraries still use the private names that KeepStep reads only if they exist. A renamed one would raise no error."""
 
-from __future__ import annotations
-
 import re
 from importlib.util import find_spec
 from pathlib import Path

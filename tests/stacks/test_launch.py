@@ -1,7 +1,5 @@
 """The launcher preloads the real libraries, and turns accelerate's config file into DeepSpeed."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import closing
 from pathlib import Path

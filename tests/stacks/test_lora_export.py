@@ -1,7 +1,5 @@
 """PEFT and Transformers read an exported adapter, and compute what the trained model did."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

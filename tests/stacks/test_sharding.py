@@ -1,7 +1,5 @@
 """DeepSpeed resumes bit for bit, in a plain loop and under the trainers. So does TRL."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Iterator

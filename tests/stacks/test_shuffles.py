@@ -1,7 +1,5 @@
 """A shuffled stream seeks to the right sample, whatever comes before and after the shuffle."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from itertools import accumulate, islice, pairwise
 from typing import Any

@@ -1,7 +1,5 @@
 """Streams of Hugging Face ``datasets`` continue with the right sample, and read little again if they can seek."""
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Callable
@@ -18,10 +16,11 @@ from trl import pack_dataset
 
 from keepstep.dataloading.streams import ExactStream, can_seek
 from keepstep.run.stages.restore import find_indivisible_part
+from keepstep.system.shared_memory import create_memory_file
 from tests.keepstep.local_runs import note_texts, plain_run, resumed_run
 
 ROWS = 600
-READS = os.memfd_create("reads")  # a counter in memory would keep the stream from seeking
+READS = create_memory_file("reads")  # a counter in memory would keep the stream from seeking
 
 
 def pop_read_count() -> int:

@@ -1,7 +1,5 @@
 """The trainers resume each kind of data exactly. They seek where that is exact, and read the epoch again elsewhere."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

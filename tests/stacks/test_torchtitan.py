@@ -1,7 +1,5 @@
 """torchtitan with FSDP on two ranks, unchanged and with the recipe. It saves its own checkpoint every 3 steps."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from pathlib import Path
 

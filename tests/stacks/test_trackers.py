@@ -1,7 +1,5 @@
 """A job is one run in the real clients of W&B (offline) and MLflow (with a folder as its store)."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

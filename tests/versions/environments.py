@@ -1,7 +1,5 @@
 """The environments of the version matrix. Python and the CPU builds of older torch come from conda-forge, and the rest from PyPI."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import sys
@@ -29,13 +27,13 @@ ENVIRONMENTS = {
         "python=3.12 pytorch=2.9.*=cpu_generic* numpy=2.2",
         "numpy==2.2.* transformers==4.57.6 accelerate==1.11.0 pytorch-lightning==2.5.6",
     ),
-    "torch-newest": Environment("python=3.14", "torch transformers accelerate lightning"),
+    "torch-newest": Environment("python=3.15", "torch transformers accelerate lightning"),
     "tensorflow-oldest": Environment("python=3.10", "tensorflow-cpu==2.18.0 keras==3.5.0"),
     "tensorflow-middle": Environment("python=3.12", "tensorflow-cpu==2.19.1 keras==3.9.2"),
-    "tensorflow-newest": Environment("python=3.13", "tensorflow keras numpy<2.5"),  # TensorFlow 2.22 does not import with newer ones
+    "tensorflow-newest": Environment("python=3.14", "tensorflow keras numpy<2.5"),  # TensorFlow 2.22 does not import with newer ones
     "jax-oldest": Environment("python=3.10", "jax==0.5.0 optax"),
     "jax-middle": Environment("python=3.12", "jax==0.8.2 optax"),
-    "jax-newest": Environment("python=3.14", "jax optax"),
+    "jax-newest": Environment("python=3.15", "jax optax"),
 }
 
 

@@ -1,7 +1,5 @@
 """Keeps the results of the version matrix. ``python -m tests.versions.table`` writes them into the docs."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

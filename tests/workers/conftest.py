@@ -1,7 +1,5 @@
 """Lets a test be a coroutine. Each one gets its own event loop."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 

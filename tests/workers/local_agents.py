@@ -1,7 +1,5 @@
 """Real agents, launchers and ranks, driven by the checkpoint rules and tasks: a group without Ray and the coordinator's loop."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

@@ -1,7 +1,5 @@
 """Real coordinators, agents, launchers and ranks: a whole group run from this process, with a stand-in for Ray."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -1,13 +1,11 @@
 """The ranks of one node under their real launcher, without Ray. They start from a script and are watched as an agent would."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import uuid
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from keepstep.protocol.report import Source
 from tests.workers.make import spec
@@ -23,7 +21,6 @@ from workers.system.network import LOOPBACK
 from workers.system.processes import clean_up_group, make_folders, node_mark, temporary_folder
 
 NO_SECRETS = Secrets()
-Seen = TypeVar("Seen")
 
 
 class LocalRanks:
@@ -50,7 +47,7 @@ class LocalRanks:
         self.launcher.close()
         self.ranks.close()
 
-    async def until(self, look: Callable[[], Seen]) -> Seen:
+    async def until[Seen](self, look: Callable[[], Seen]) -> Seen:
         """Return the first true result. Reads status pages and processes the same way as the agent."""
         async with asyncio.timeout(120):
             while True:

@@ -3,8 +3,6 @@
 This folder has no ``__init__.py``: as a package on the path of the tests it would hide the real ``workers``.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from dataclasses import replace
 from typing import Any

@@ -9,14 +9,12 @@ It manages that node's launcher, ranks, logs, snapshots and status pages.
 ``AgentSupervisor`` does all that needs no order.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal
 import uuid
 from collections.abc import Awaitable, Callable
-from typing import Any, TypeVar
+from typing import Any
 
 from keepstep.launcher.drills import REHEARSAL
 from keepstep.protocol.verification import ArrayDigests, read_array_digests
@@ -48,7 +46,6 @@ from workers.contract.orders import (
     PrepareFiles,
     ReadArrayDigests,
     ReservePorts,
-    ResponseT,
     ShareFiles,
     ShowStacks,
     VerifyShare,
@@ -76,14 +73,15 @@ from workers.system.ray_workers import show_node_gpus
 # status, so a waiting ``poll`` need not send it again.
 ORDERS_THAT_REPLACE_POLL = (StopRanks, LaunchRanks, AllowRestore, AdoptActiveNodes)
 
-_Handler = TypeVar("_Handler", bound=Callable[..., Awaitable[Any]])
 _HANDLER_NAMES: dict[type[AgentOrder[Any]], str] = {}
 
 
-def _handles(order: type[AgentOrder[Any]]) -> Callable[[_Handler], _Handler]:
+def _handles[Handler: Callable[..., Awaitable[Any]]](
+    order: type[AgentOrder[Any]],
+) -> Callable[[Handler], Handler]:
     """Mark a method of ``Agent`` as the one that ``apply`` calls for this type of order."""
 
-    def register(method: _Handler) -> _Handler:
+    def register(method: Handler) -> Handler:
         _HANDLER_NAMES[order] = method.__name__
         return method
 
@@ -153,7 +151,7 @@ class Agent:
         await self._changes.wait_for_change(version, heartbeat_s)
         return self.status()
 
-    async def apply(self, term: int, order: AgentOrder[ResponseT]) -> ResponseT:
+    async def apply[Response](self, term: int, order: AgentOrder[Response]) -> Response:
         """Carry out an order, and return its answer. Raises StaleLeader."""
         self.leader.accept(term)
         handler = getattr(self, _HANDLER_NAMES[type(order)])
@@ -161,7 +159,7 @@ class Agent:
         # These orders answer with the new status, so a waiting ``poll`` need not send it too.
         if isinstance(order, ORDERS_THAT_REPLACE_POLL):
             work = self._changes.answer_instead_of_poll(work)
-        answer: ResponseT = await work
+        answer: Response = await work
         return answer
 
     # orders

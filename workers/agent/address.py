@@ -3,8 +3,6 @@
 Ray only lists all nodes, so callers share its answers.
 """
 
-from __future__ import annotations
-
 import math
 import threading
 import time

@@ -9,8 +9,6 @@ Nodes cannot share one folder: PyTorch's temporary names and locks are made for 
 linker writes in place.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import hashlib
@@ -200,7 +198,7 @@ class CompiledKernels:
             try:
                 if self._are_all_ranks_running():
                     await run_in_thread(self._store_if_changed)
-            except (Changed, InterruptedError):  # a file changed meanwhile, or the agent closed
+            except Changed, InterruptedError:  # a file changed meanwhile, or the agent closed
                 pass
             except Exception as error:
                 self._report_once(

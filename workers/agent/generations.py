@@ -11,8 +11,6 @@ A *survey* lists the snapshots in the node's memory, and the coordinator chooses
 restore from those lists. A generation is *fenced* once it has a stop order.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 

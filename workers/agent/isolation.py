@@ -5,8 +5,6 @@ first thing that the agent and the coordinator of such a job do. ``mark`` is the
 folders and processes on its node. It is None in a coordinator.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import fcntl
@@ -28,6 +26,7 @@ from workers.system.unix_users import (
     CODE_FOLDERS,
     MOVE_CODE,
     MOVE_STORAGE,
+    NOBODY,
     TURN_ON_TLS,
     UserSwitchError,
     check_ray,
@@ -35,7 +34,6 @@ from workers.system.unix_users import (
     find_user,
     hand_over_folder,
     make_account,
-    make_nobody,
     switch_user,
     users_parent,
 )
@@ -92,7 +90,7 @@ def _refuse(problem: str, is_transient: bool) -> IsolationResult:
     # The job will not run, but this process may still open paths that others have chosen.
     if os.geteuid() == 0:
         with contextlib.suppress(OSError, UserSwitchError):
-            switch_user(make_nobody())
+            switch_user(NOBODY)
     return IsolationResult(problem, is_transient=is_transient)
 
 

@@ -13,8 +13,6 @@ Each background task has a generation and one of these kinds:
 - "share", "store": upload a node's files after a success, and store the job's outputs.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

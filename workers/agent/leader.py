@@ -4,8 +4,6 @@ An agent without a leader must end itself. No one else can reach it, and another
 job may soon train in its place.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

@@ -5,8 +5,6 @@ repeats itself until it passes. A restart probes only by reading, because a writ
 slow down each recovery. ``workers.policy.recovery.readiness`` decides what follows.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import time
@@ -186,7 +184,7 @@ class StorageProbe:
             await self._calls.make(self._test, limit_s=ANSWER_S)
         except TimeoutError:
             return f"it did not respond within {ANSWER_S:.0f} s"
-        except (Untrusted, IsADirectoryError):
+        except Untrusted, IsADirectoryError:
             # The job has left a link, a pipe or a folder where we expect a plain file. The storage
             # itself has answered, so this is no outage.
             return None

@@ -3,8 +3,6 @@
 The folders lie in /dev/shm and /tmp, where a cleaner such as logind's RemoveIPC may strike.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -1,7 +1,5 @@
 """Opens the parts of an agent, and closes them. Each part gets only the others that it uses."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import os

@@ -5,8 +5,6 @@ like a broken link. It also needs both directions, so the two ends of a link not
 same time. ``workers.policy.lost_nodes`` relies on that.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import os

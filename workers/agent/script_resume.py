@@ -4,8 +4,6 @@
 notices a new one.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import hashlib

@@ -7,8 +7,6 @@
 - An agent whose folders were cleaned exits, and the job recovers as from any lost agent.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

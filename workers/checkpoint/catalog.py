@@ -10,8 +10,6 @@ own. A rollback abandons the checkpoints after its last good step. Retention is 
 checkpoints, and a pin protects one from it.
 """
 
-from __future__ import annotations
-
 import errno
 import math
 import os

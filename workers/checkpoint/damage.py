@@ -3,8 +3,6 @@
 The damage is real, and only a checksum can detect it.
 """
 
-from __future__ import annotations
-
 from keepstep.snapshot.checkpoint_format import PINNED, is_frozen
 from workers.checkpoint.catalog import list_array_files
 from workers.storage.folders import LocalFolder, open_folder

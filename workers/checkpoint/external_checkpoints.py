@@ -4,8 +4,6 @@ inside a code bundle.
 The URL of a path in a bundle is the bundle's URL, a slash, and the path.
 """
 
-from __future__ import annotations
-
 import io
 import re
 from collections.abc import Callable, Iterator

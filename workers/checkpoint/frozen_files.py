@@ -8,8 +8,6 @@ name, which repairs the older checkpoints too.
 Frozen arrays are those that training does not change.
 """
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Callable
@@ -65,7 +63,7 @@ class FrozenFiles:
             next_slice_number = (slice_number + 1) % SLICES
         try:
             self._verify_range(file, first_block * BLOCK, end_block * BLOCK, report)
-        except (StateError, OSError):
+        except StateError, OSError:
             self.distrust(file)
             raise
         # The note is optional: a full disk must not keep old checkpoints from being removed.
@@ -162,7 +160,7 @@ def _list_needed_files(root: LocalFolder | RemoteFolder) -> set[str] | None:
         try:
             data = read_small_file(root.child(name), MANIFEST, LARGEST_MANIFEST)
             needed.update(file.name for file in parse_manifest(data).files)
-        except (FileNotFoundError, StateError):
+        except FileNotFoundError, StateError:
             # This checkpoint is in progress, damaged, or from a newer KeepStep, so it may need any
             # file. Retention will remove it in time.
             return None

@@ -7,8 +7,6 @@ A slot has a replicated part, which is equal on all ranks, and a rank-local one.
 rank from overwriting it.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager

@@ -6,8 +6,6 @@ those that saved the checkpoint. An image is a header that says where the arrays
 of the checkpoint's files as it is.
 """
 
-from __future__ import annotations
-
 import json
 import threading
 from collections.abc import Callable, Iterator, Sequence

@@ -11,8 +11,6 @@ never change, and a tied array shares its memory with another one. A stage is on
 trainings in a job.
 """
 
-from __future__ import annotations
-
 import json
 import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Set
@@ -432,7 +430,7 @@ def _write_planned_file(
     for frozen_entry in frozen_entries:
         try:
             frozen_files.check(frozen_entry, meter.tick)
-        except (StateError, OSError):  # it is missing or damaged
+        except StateError, OSError:  # it is missing or damaged
             frozen_files.folder.write(frozen_entry.name, frozen_content.chunks(meter.add))
         else:
             # Storage has the file already, so its bytes count as written.

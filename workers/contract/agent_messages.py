@@ -1,7 +1,5 @@
 """Messages between a coordinator and its agents: frozen dataclasses, as in ``messages``."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass, field
 from enum import StrEnum

@@ -5,8 +5,6 @@ that steers it afterward, and the server repeats it until the group's report agr
 ``messages`` apply.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass, field, fields

@@ -5,8 +5,6 @@ A monitor keeps nothing on its node, whose disk may be the broken part. The serv
 conditions survive a restart of the monitor, the node or the server.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
 from enum import StrEnum

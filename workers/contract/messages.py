@@ -5,8 +5,6 @@ Server and actors run the same version. Between releases, increase ``SCHEMA`` wh
 changes, so that a server refuses a cluster that still runs the earlier code.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from typing import Annotated

@@ -3,8 +3,6 @@
 Nodes of one name share a machine. A node without a name shares none.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from keepstep.common.validation import JOB as JOB

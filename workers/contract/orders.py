@@ -4,10 +4,8 @@ Actions of ``workers.policy`` that go to the agents unchanged are orders too. Th
 exec come first: that is a command that a user runs beside a rank.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
-from typing import ClassVar, Generic, TypeVar
+from typing import ClassVar
 
 from keepstep.protocol.messages import ExitCode
 from keepstep.protocol.verification import ArrayDigests
@@ -22,8 +20,6 @@ from workers.contract.agent_messages import (
 )
 from workers.contract.messages import NodePlace
 from workers.contract.secrets import Secrets
-
-ResponseT = TypeVar("ResponseT")
 
 # Of each stream in one message; Ray would move larger ones through its object store.
 CHUNK_BYTES = 32 * 1024
@@ -78,7 +74,7 @@ class ExecOutput:
     exit_code: ExitCode | None = None
 
 
-class AgentOrder(Generic[ResponseT]):
+class AgentOrder[Response]:
     """An order, and the type of its answer.
 
     ``long``: it takes as long as its data needs, so it has no time limit.

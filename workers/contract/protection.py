@@ -3,8 +3,6 @@
 It passes from each attempt to the server, and from there to the next attempt.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Annotated
 

@@ -4,8 +4,6 @@ Printing, logging and pickling never show the values. This is not encryption: wh
 memory of Ray's processes can read them.
 """
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Mapping

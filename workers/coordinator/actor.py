@@ -8,8 +8,6 @@ It observes the agents, lets its ``CoordinatorCore`` decide, saves the state, th
 - It recovers a group without server and database.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import logging
@@ -39,7 +37,6 @@ from workers.contract.orders import (
     OpenRendezvous,
     PrepareFiles,
     ReservePorts,
-    ResponseT,
     ShareFiles,
     ShowStacks,
 )
@@ -499,7 +496,7 @@ class Coordinator:
                     self.agents.call_one(index, ShowStacks()), SHOW_STACKS_S
                 )
             # KeyError means that the pool has no agent for that node yet.
-            except (RayActorError, TimeoutError, KeyError):
+            except RayActorError, TimeoutError, KeyError:
                 return dict.fromkeys(spec.processes_on(index), "  its node does not respond")
             return dict.fromkeys(spec.processes_on(index), "  not running") | stacks
 
@@ -513,7 +510,9 @@ class Coordinator:
         """
         return await self._ask_agent_of(order.rank, OpenExec(order))
 
-    async def _ask_agent_of(self, rank: int, order: AgentOrder[ResponseT]) -> tuple[int, ResponseT]:
+    async def _ask_agent_of[Response](
+        self, rank: int, order: AgentOrder[Response]
+    ) -> tuple[int, Response]:
         """Return the index of the rank's node and its agent's answer. Raises ValueError."""
         spec = self.group.spec
         if rank >= spec.processes:

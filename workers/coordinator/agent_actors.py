@@ -9,13 +9,11 @@ Ray moves arguments above 100 KiB to its object store, which may lose them befor
 actor. So ``split_arguments`` cuts them into small pieces. ``key`` is the name of the group.
 """
 
-from __future__ import annotations
-
 import contextlib
 import pickle
 import re
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any, Generic, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import ray
 from ray.util.scheduling_strategies import (
@@ -35,7 +33,6 @@ from workers.system.ray_workers import find_successors, make_remote, start_on_no
 if TYPE_CHECKING:
     from ray.util.placement_group import PlacementGroup
 
-T = TypeVar("T")
 
 PIECE = 64 * 1024
 
@@ -51,7 +48,7 @@ def join_arguments(pieces: Sequence[bytes]) -> Any:
     return pickle.loads(b"".join(pieces))
 
 
-class PickledArgument(Generic[T]):
+class PickledArgument[T]:
     """An argument that is pickled once for many calls. The actor gets the value itself."""
 
     def __init__(self, value: T) -> None:

@@ -3,8 +3,6 @@
 An agent follows the coordinator with the highest term. An incarnation is one process of an agent.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging
@@ -25,7 +23,6 @@ from workers.contract.messages import NodePlace
 from workers.contract.orders import (
     AgentOrder,
     CloseAgent,
-    ResponseT,
 )
 from workers.contract.secrets import Secrets
 from workers.coordinator.agent_actors import (
@@ -307,27 +304,29 @@ class AgentPool:
 
     # orders
 
-    async def call_one(self, index: int, order: AgentOrder[ResponseT]) -> ResponseT:
+    async def call_one[Response](self, index: int, order: AgentOrder[Response]) -> Response:
         """Send an order to one agent and return its answer.
 
         Raises Ray's errors and TimeoutError.
         """
         return await self._send(index, PickledArgument(order))
 
-    async def _send(self, index: int, order: PickledArgument[AgentOrder[ResponseT]]) -> ResponseT:
+    async def _send[Response](
+        self, index: int, order: PickledArgument[AgentOrder[Response]]
+    ) -> Response:
         """Send a pickled order and return the answer. If that is a status, record it too."""
         agent = self._agents[index]
         # A ``long`` order takes as long as its data needs.
         timeout_s = None if order.value.long else ORDER_S
-        answer: ResponseT = await asyncio.wait_for(agent.apply.remote(self.term, order), timeout_s)
+        answer: Response = await asyncio.wait_for(agent.apply.remote(self.term, order), timeout_s)
         # The agent may have been replaced while we waited.
         if isinstance(answer, AgentStatus) and self._agents.get(index) is agent:
             self.record_status(index, answer)
         return answer
 
-    async def broadcast(
-        self, order: AgentOrder[ResponseT], everyone: bool = False, without: Collection[int] = ()
-    ) -> Mapping[int, ResponseT]:
+    async def broadcast[Response](
+        self, order: AgentOrder[Response], everyone: bool = False, without: Collection[int] = ()
+    ) -> Mapping[int, Response]:
         """Send one order to the active nodes except ``without``, and return the answers by node.
 
         With ``everyone``, the order goes to all agents. Raises the first error after all have
@@ -338,9 +337,9 @@ class AgentPool:
         nodes = [index for index in self._spec.value.active_indexes if index not in without]
         return await self.call_each(dict.fromkeys(nodes, order))
 
-    async def call_each(
-        self, orders: Mapping[int, AgentOrder[ResponseT]]
-    ) -> Mapping[int, ResponseT]:
+    async def call_each[Response](
+        self, orders: Mapping[int, AgentOrder[Response]]
+    ) -> Mapping[int, Response]:
         """Send each node that has an agent its order, and return the answers by node.
 
         Raises the first error after all answered.
@@ -351,7 +350,7 @@ class AgentPool:
         pickled_by_id = {key: PickledArgument(order) for key, order in orders_by_id.items()}
         calls = (self._send(index, pickled_by_id[id(orders[index])]) for index in indexes)
         answers = await asyncio.gather(*calls, return_exceptions=True)
-        by_node: dict[int, ResponseT] = {}
+        by_node: dict[int, Response] = {}
         for index, answer in zip(indexes, answers, strict=True):
             if isinstance(answer, BaseException):
                 raise answer

@@ -6,8 +6,6 @@ A mark is a small file that tells later attempts about a rollback. The origin is
 checkpoint from which this job starts.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Iterable
 from concurrent.futures import Future

@@ -7,8 +7,6 @@ STALL_S without progress, the write is abandoned, and its files are removed once
 Calls to storage run in threads, with a time limit. After a timeout, the thread may still run.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time
@@ -39,7 +37,6 @@ from workers.contract.orders import (
     AbandonShare,
     AgentOrder,
     ReadArrayDigests,
-    ResponseT,
     VerifyShare,
     WriteShare,
 )
@@ -70,9 +67,9 @@ DISCARD_S = 10.0
 class OrderBroadcaster(Protocol):
     """Sends an order to the agents of the active nodes, and returns their answers by node."""
 
-    def __call__(
-        self, order: AgentOrder[ResponseT], /, *, without: Collection[int] = ()
-    ) -> Awaitable[Mapping[int, ResponseT]]: ...
+    def __call__[Response](
+        self, order: AgentOrder[Response], /, *, without: Collection[int] = ()
+    ) -> Awaitable[Mapping[int, Response]]: ...
 
 
 class _AgentSilentError(Exception):

@@ -4,8 +4,6 @@ It takes over, decides, says what to save, and reports. The members of a group a
 and the active ones are those that train.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import asdict, replace
 

@@ -4,8 +4,6 @@ After a failure, ``read_faults`` asks the nodes' monitors, so that no rank resta
 The server's next poll may be seconds away, and a restart takes less.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Sequence

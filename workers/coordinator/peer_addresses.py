@@ -9,8 +9,6 @@ each other node of the group keeps the XOR of one of them with stripes of other 
 ``writes_parity_in_place``. A position is a node's place among the active nodes.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import replace

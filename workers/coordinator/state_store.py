@@ -4,13 +4,11 @@ That store lives as long as the head, on which coordinators run. Using it needs 
 job with a Unix user cannot forge a state.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import pickle
 from collections.abc import Awaitable, Callable
-from typing import Any, TypeVar
+from typing import Any
 
 from ray.exceptions import RayError
 from ray.experimental.internal_kv import internal_kv_get_gcs_client
@@ -21,8 +19,6 @@ _log = logging.getLogger(__name__)
 
 RETRY_S = 1.0
 _NAMESPACE = b"keepstep_groups"
-
-T = TypeVar("T")
 
 
 class StateStore:
@@ -58,7 +54,7 @@ class StateStore:
         self._client.internal_kv_del(self._prefix, by_prefix, _NAMESPACE)
 
 
-async def _retry(call: Callable[[], Awaitable[T]]) -> T:
+async def _retry[T](call: Callable[[], Awaitable[T]]) -> T:
     while True:
         try:
             return await call()

@@ -4,8 +4,6 @@ Each decision looks at all ranks, so ``DecisionPacer`` batches the news of many 
 decisions. ``ChangeNotifier`` tells the server of important changes before its next poll.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 

@@ -8,8 +8,6 @@ Sources: proc(5) for ``syscall``, ``schedstat`` and ``io``; the kernel's system 
 numbers.
 """
 
-from __future__ import annotations
-
 import os
 import platform
 from collections.abc import Sequence
@@ -124,7 +122,7 @@ def read_counters(pid: int, at: float) -> ProcessCounters | None:
                 int(line.split()[1]) for line in file if not line.startswith(("sysc", "cancelled"))
             )
         return ProcessCounters(at, threads, io_bytes, _read_machine_traffic_kb())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
 
 
@@ -243,7 +241,7 @@ def _read_kernel_wait(pid: int, tid: int) -> KernelWait:
         if call in _TRANSFERS:
             return _classify_transfer_wait(pid, fd=int(arguments[0], 16))
         return _WAIT_BY_CALL.get(call, KernelWait.SOMETHING)
-    except (OSError, ValueError, IndexError):
+    except OSError, ValueError, IndexError:
         return KernelWait.UNKNOWN
 
 

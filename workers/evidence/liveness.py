@@ -10,8 +10,6 @@ earlier kills never count. Only if no cgroup is visible, the machine's counter s
 includes the kills in other jobs, so it is weak evidence, and the message says so.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import time
@@ -62,7 +60,7 @@ class OutputWatch:
         try:
             thread_bytes = _read_written_bytes(f"/proc/{thread}/task/{thread}/io")
             process_bytes = _read_written_bytes(f"/proc/{thread}/io")
-        except (OSError, ValueError):  # the thread has ended, or this kernel does not count
+        except OSError, ValueError:  # the thread has ended, or this kernel does not count
             return -math.inf
         last = self._last_sample
         self._last_sample = _OutputSample(thread, thread_bytes, process_bytes, printed)

@@ -7,8 +7,6 @@ answer always comes within a few seconds. If a stack is missing, its text gives 
 A rank's ``answer`` comes from PyTorch's flight recorder, and says which collective it waits in.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json
@@ -329,7 +327,7 @@ def _may_be_in_extension(pid: int, main: dict[str, Any] | None) -> bool:
     source_path = os.path.join(f"/proc/{pid}/cwd", innermost["filename"])
     try:
         line = read_job_text(os.path.realpath(source_path)).split("\n")[innermost["line"] - 1]
-    except (OSError, IndexError, ValueError):
+    except OSError, IndexError, ValueError:
         return True
     return not TAKES_LOCK.search(line)
 

@@ -14,8 +14,6 @@ interrupted upload is never visible. The newest version of a path counts.
   on one machine share it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import json

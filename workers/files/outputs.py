@@ -5,8 +5,6 @@ The manifest is removed first and written last. Without it, the output does not 
 A link is stored as the files that it leads to, but only inside ``work/`` and ``saved/``.
 """
 
-from __future__ import annotations
-
 import os
 import stat
 from dataclasses import dataclass, field
@@ -173,6 +171,6 @@ def read_manifest(outputs: ReadableFolder, name: str) -> list[OutputFile]:
             raise ValueError("KeepStep did not write it")
     except FileNotFoundError:
         return []
-    except (ValueError, KeyError):
+    except ValueError, KeyError:
         raise StateError(f"{FOLDER}/{name}.json is damaged") from None
     return files

@@ -4,20 +4,15 @@ Paths are relative, with forward slashes. A *name* is a path in the job's folder
 ``work/best.pt``.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os
 import stat
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
-from typing import TypeVar
 
 from workers.storage.folders import LocalFolder, RemoteFolder, Untrusted
 from workers.system.memory_budget import MemoryBudget
-
-FolderT = TypeVar("FolderT", bound=LocalFolder | RemoteFolder)
 
 SCRIPT_TOPS = ("work", "saved")
 # An empty file that is newer than the job's code, and older than all that the job writes.
@@ -63,7 +58,7 @@ def is_below(path: str, top: str) -> bool:
     return f"{path}/".startswith(f"{top}/")
 
 
-def locate_file(root: FolderT, path: str) -> tuple[FolderT, str]:
+def locate_file[Folder: LocalFolder | RemoteFolder](root: Folder, path: str) -> tuple[Folder, str]:
     """Return the folder that holds ``path``, and its name there."""
     parent, _, name = path.rpartition("/")
     folder = root.child(parent) if parent else root
@@ -106,7 +101,7 @@ def _walk_entry(
             entry = f"{path}/{name}"
             if not (skips_caches and stat.S_ISDIR(entry_info.st_mode) and _is_cache(root, entry)):
                 yield from _walk_entry(root, entry, entry_info, budget, skips_caches)
-    except (Untrusted, NotADirectoryError, PermissionError):
+    except Untrusted, NotADirectoryError, PermissionError:
         yield path, info
 
 

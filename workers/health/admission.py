@@ -4,8 +4,6 @@ Each check returns what it found, or raises AdmissionError. None changes the mac
 without a limit.
 """
 
-from __future__ import annotations
-
 import os
 import platform
 import shutil
@@ -160,7 +158,7 @@ def _has_remove_ipc() -> bool:
         answer = subprocess.run(
             READ_REMOVE_IPC.split(), capture_output=True, timeout=CONNECT_S, check=False
         )
-    except (OSError, subprocess.TimeoutExpired):  # the machine has no systemd
+    except OSError, subprocess.TimeoutExpired:  # the machine has no systemd
         return False
     return answer.stdout.split() == [b"b", b"true"]
 

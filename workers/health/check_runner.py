@@ -3,8 +3,6 @@
 A check that does not finish is unknown, not failed.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Collection, Sequence
 from contextlib import ExitStack, closing

@@ -3,8 +3,6 @@
 It reads calls as JSON lines and answers each one. Few imports keep it small.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import select

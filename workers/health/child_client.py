@@ -3,8 +3,6 @@
 A broken driver or file system can hang or crash them, but not the monitor.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -3,8 +3,6 @@
 Runs in the server, not in monitors.
 """
 
-from __future__ import annotations
-
 import re
 import tomllib
 from collections.abc import Collection, Iterable, Iterator, Mapping
@@ -118,7 +116,7 @@ def _can_test_type(test: ValueTest, kind: type) -> bool:
         return all(_has_type(value, kind) for value in expected_values)
     try:
         passes_test(kind(), test)  # try it on an example: 0.0, "" or False
-    except (TypeError, ValueError, re.error):
+    except TypeError, ValueError, re.error:
         return False
     return True
 

@@ -1,7 +1,5 @@
 """Lists the GPUs that PyTorch can use. It starts the driver, so call it only in a child process."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from importlib.util import find_spec
 from pathlib import Path

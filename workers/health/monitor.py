@@ -8,8 +8,6 @@ A *condition* is a fault that a rule has found. A *recording* is a file with a d
 over time, which a drill plays through the same rules.
 """
 
-from __future__ import annotations
-
 import itertools
 import os
 import queue

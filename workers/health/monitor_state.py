@@ -4,8 +4,6 @@ A report's ``memory`` is its monitor's state, which the server stores and hands 
 Each worker of a machine has a monitor, because a container sees only its own GPUs and disks.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
@@ -61,7 +59,7 @@ def load_monitor_state(text: str) -> MonitorState:
             plain["recording"],
             plain["playing_since"],
         )
-    except (ValueError, KeyError, TypeError):
+    except ValueError, KeyError, TypeError:
         return MonitorState()
 
 

@@ -5,8 +5,6 @@ kernel log. Both go through the node's real rules with a state of their own, so 
 real fault nor leave a trace.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field, replace
 from typing import Any
 

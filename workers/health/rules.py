@@ -5,8 +5,6 @@ The rules themselves are in ``rules.toml``. PURE.
 By default, XIDs of applications never cordon. Otherwise one buggy job would close all its nodes.
 """
 
-from __future__ import annotations
-
 import operator
 import re
 from collections import defaultdict

@@ -7,8 +7,6 @@ keeps its name when another one disappears.
 XIDs are NVIDIA's GPU errors. They come from the kernel log, or else from NVML's events.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import replace

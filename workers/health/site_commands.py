@@ -4,8 +4,6 @@ Both come only from the environment of the node's own processes. The server orde
 never says what to run.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal
@@ -113,7 +111,7 @@ class SiteRepair:
             code = int((folder / "exit-code").read_text())
             with (folder / "output").open("rb") as output:
                 return RepairResult(order.at, code, _last_line(output))
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return None
 
     def _start(self, order: RepairOrder, folder: Path) -> None:

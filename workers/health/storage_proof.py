@@ -8,13 +8,10 @@ One side writes a file with a new name, and the other answers with a second one.
   mount.
 """
 
-from __future__ import annotations
-
 import re
 import secrets
 from collections.abc import Callable
 from contextlib import closing, suppress
-from typing import TypeVar
 
 from workers.health.admission import AdmissionError
 from workers.health.child_client import ProbeProcess
@@ -26,7 +23,6 @@ CHILD_S = 3 * ANSWER_S
 NONCE_PATTERN = "^[0-9a-f]{32}$"
 OTHER_FILES = "node and server do not see the same files there"
 FULL = "it is full"
-T = TypeVar("T")
 _calls = BoundedExecutor(128)
 
 
@@ -107,7 +103,7 @@ def _name_files(nonce: str) -> tuple[str, str]:
     return f".check-{nonce}", f".check-{nonce}-reply"
 
 
-def _call_storage(function: Callable[[str, str], T], url: str, name: str) -> T:
+def _call_storage[T](function: Callable[[str, str], T], url: str, name: str) -> T:
     """Call ``function(url, name)`` with a time limit. Any error becomes StorageUnusable."""
     try:
         return _calls.wait(function, url, name, limit_s=ANSWER_S)

@@ -12,11 +12,8 @@ that speak for beginning or ending one. A *latched* condition stays even if its 
 *XID* is one of NVIDIA's GPU errors. The *inventory* has the most GPUs, links and lanes ever seen.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import TypeVar
 
 from workers.contract.health import Condition, ConditionStatus, HealthAction, Severity
 from workers.health import signals
@@ -35,7 +32,6 @@ SEVERITIES = {
 } | dict.fromkeys(BLOCKING, Severity.CRITICAL)
 HealthRules = Mapping[str, Rule]
 ConditionKey = tuple[str, str]  # condition type, subject
-_Value = TypeVar("_Value")
 
 
 @dataclass(frozen=True)
@@ -139,9 +135,9 @@ def apply_poll(state: HealthState, poll: HealthPoll, rules: HealthRules) -> Heal
     return replace(state, onsets=onsets, streaks=running_streaks)
 
 
-def _keep_types(
-    entries: Mapping[ConditionKey, _Value], condition_types: Container[str]
-) -> dict[ConditionKey, _Value]:
+def _keep_types[Value](
+    entries: Mapping[ConditionKey, Value], condition_types: Container[str]
+) -> dict[ConditionKey, Value]:
     """Return the entries that belong to these types of condition."""
     return {
         (kind, subject): value

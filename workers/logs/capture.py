@@ -10,8 +10,6 @@ rank and generation.
 - The last lines are available without storage.
 """
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import os

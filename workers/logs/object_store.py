@@ -8,8 +8,6 @@ A log is a row of small parts, and we rewrite the newest one as it grows.
   the gap.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from dataclasses import dataclass, field

@@ -6,8 +6,6 @@
   because the log's tail is not enough.
 """
 
-from __future__ import annotations
-
 import re
 from typing import NamedTuple
 

@@ -12,8 +12,6 @@ record that starts at or before it. If that record ends before the byte, or the 
 byte has no time. Inside the log, a job's output could be mistaken for a time.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

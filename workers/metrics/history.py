@@ -13,8 +13,6 @@ A *span* is the range of steps that one segment contributes. A *bucket* is one p
 2**level steps. Besides all its points, a segment stores a *summary* of them in few buckets.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import re
@@ -23,7 +21,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from functools import lru_cache
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import numpy as np
 
@@ -44,7 +42,6 @@ from workers.metrics.segment import (
 from workers.storage.folders import RemoteFolder, StoredFile, open_folder
 
 _log = logging.getLogger(__name__)
-T = TypeVar("T")
 MAX_SEGMENTS = 200
 MAX_ANSWER = 100_000  # points of all metrics together
 _NAME = re.compile(r"a(\d{1,9})-g(\d{1,9})-s(\d{1,16})\.(segment|merged)")
@@ -316,7 +313,7 @@ def _read_segment(url: str, file: StoredFile, *, summary: bool) -> SegmentConten
             return summarize_metrics({})
 
 
-def _read_with_retries(read: Callable[[], T]) -> T:
+def _read_with_retries[T](read: Callable[[], T]) -> T:
     """Try up to three times, because the agent may replace or merge a segment while we read it."""
     for _ in range(2):
         with contextlib.suppress(OSError):

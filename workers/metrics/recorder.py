@@ -8,8 +8,6 @@ A *buffer* is a ring in shared memory. Rank 0 and the last rank each fill one in
 *segment* is a file of the history.
 """
 
-from __future__ import annotations
-
 import contextlib
 import glob
 import logging

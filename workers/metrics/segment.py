@@ -11,8 +11,6 @@ by its length: an index in JSON, a summary with few points, and all points. A jo
 own folder, so readers trust nothing in the file.
 """
 
-from __future__ import annotations
-
 import json
 import zlib
 from collections.abc import Callable, Iterable, Mapping

@@ -12,8 +12,6 @@ is a training without snapshots that follows one with them. A rank has stepped d
 it would without KeepStep.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from keepstep.protocol.report import RankPhase, StepTimes

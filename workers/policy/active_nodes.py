@@ -11,8 +11,6 @@ A suspect one seems slow or keeps failing. To shun a node is to ask the server n
 again for a while.
 """
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from collections.abc import Mapping
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """PURE: the work of each decision that is the same in all states."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from workers.policy.accounting import set_preparing, update_time_account

@@ -4,8 +4,6 @@ A rank pins a snapshot to keep it from being overwritten. A step can become a ch
 ranks have pinned it. They do so by themselves at ``every_steps``, or on the coordinator's request.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Sequence
 from statistics import median

@@ -14,8 +14,6 @@ alarm, such as NaN or a resume that differs, takes the place of another. Nothing
 newer checkpoint was read back without errors, and nothing that is in use.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import dropwhile
 

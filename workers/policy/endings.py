@@ -5,8 +5,6 @@ inside ``run.step``, so the code after the script's loop never runs. If the save
 restart in place, so a preemption never costs a step.
 """
 
-from __future__ import annotations
-
 import signal
 from dataclasses import replace
 

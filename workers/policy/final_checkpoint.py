@@ -5,8 +5,6 @@ A node is absent if the save no longer waits for it. Another node then rebuilds 
 it too.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 
 from keepstep.protocol.reasons import Reason

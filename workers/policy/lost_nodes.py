@@ -8,8 +8,6 @@ other one ended its ranks. A job on one node has no such link, so it waits for R
 A witness is the agent that reports a broken link, and the peer is the node at its other end.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import dataclass
 

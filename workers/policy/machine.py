@@ -21,8 +21,6 @@ Invariants
    server starts another one from storage. Only trouble that needs a person suspends the job.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from keepstep.protocol.reasons import Reason

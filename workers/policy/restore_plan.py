@@ -13,8 +13,6 @@ parity file has the XOR of stripes of several ranks' own parts. A restore is ``p
 must still fetch or verify parts.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Set

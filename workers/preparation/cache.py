@@ -8,8 +8,6 @@ They are deleted when no job uses them and space is needed. Beside each folder N
   only for this boot, so a power failure invalidates it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import fcntl

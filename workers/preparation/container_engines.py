@@ -4,8 +4,6 @@ A container replaces only the files. It shares processes, network and shared mem
 so the agent watches it like any rank.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ The work runs in a thread. It calls ``check`` often, so that it ends soon after 
 time limit.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import select

@@ -12,8 +12,6 @@ The *lock* has the exact versions of the job's packages. A runtime that *inherit
 packages of the Python that it builds on. ``setup`` is the job's own command for the build.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import itertools

@@ -10,8 +10,6 @@ is Podman, Docker or Apptainer.
     <cache>/image-<key>/packages       the metadata of its packages
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import json

@@ -5,8 +5,6 @@ on that path could mount their files over the image's code. Each input gets a de
 and its own path only if no other user can change that path.
 """
 
-from __future__ import annotations
-
 import grp
 import os
 import pwd
@@ -99,5 +97,5 @@ def _is_shared(folder: Path) -> bool:
         is_private = {group.gr_name, *group.gr_mem} == {pwd.getpwuid(info.st_uid).pw_name}
         # With an ACL, the group's write bit may stand for other users too.
         return not is_private or "system.posix_acl_access" in os.listxattr(folder)
-    except (KeyError, OSError):
+    except KeyError, OSError:
         return True

@@ -5,8 +5,6 @@ A *listing* has the size and the version of each file, by its relative path. It 
 program that reads the files would. Listing and copying raise UnusableJob and errors of storage.
 """
 
-from __future__ import annotations
-
 import gzip
 import hashlib
 import json

@@ -13,8 +13,6 @@ We copy buckets, because their mounts need FUSE and lack POSIX calls. We don't c
 because hashing a corpus at each start would leave the GPUs idle.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import fcntl
@@ -28,7 +26,6 @@ from collections.abc import Callable, Iterator, Sequence
 from concurrent import futures
 from functools import partial
 from pathlib import Path
-from typing import TypeVar
 
 from keepstep.common.formatting import format_mib_or_gib
 from keepstep.protocol.node_files import read_job_text
@@ -60,7 +57,6 @@ from workers.system.private_files import make_private
 from workers.system.processes import LINKS
 from workers.system.unix_users import user_folder
 
-T = TypeVar("T")
 FOLDER = "inputs"  # in the job's folder, and in the working directory
 THREADS = 32
 SHOW_S = 5.0  # between reports of progress
@@ -346,7 +342,7 @@ def _run_copy_tasks(
         ended.set()
 
 
-def _wait_for_calls(
+def _wait_for_calls[T](
     preparation: PreparationContext,
     calls: Sequence[futures.Future[T]],
     waiting: Callable[[], None] = lambda: None,

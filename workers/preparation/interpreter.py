@@ -2,8 +2,6 @@
 from it.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import sys
@@ -103,7 +101,7 @@ class BaseInterpreter:
             try:
                 Version(metadata["Version"])  # raises if it is invalid or missing
                 by_name.setdefault(canonicalize_name(metadata["Name"]), package)
-            except (InvalidVersion, TypeError):
+            except InvalidVersion, TypeError:
                 continue
         for module in self.frameworks:
             name = canonicalize_name(module)
@@ -130,7 +128,7 @@ class _JobDistribution(PathDistribution):
     def read_text(self, filename: str | os.PathLike[str]) -> str | None:
         try:
             return read_job_text(os.path.realpath(self._folder / filename))
-        except (FileNotFoundError, NotADirectoryError, PermissionError):
+        except FileNotFoundError, NotADirectoryError, PermissionError:
             return None
 
 

@@ -8,8 +8,6 @@ A resolver misses conflicts with inherited packages, because it sees only what t
 version of one. The dependencies of the inherited version stay importable, and are *leftovers*.
 """
 
-from __future__ import annotations
-
 import contextlib
 import copy
 import posixpath

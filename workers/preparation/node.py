@@ -1,7 +1,5 @@
 """Prepares a node for a job, after the working directory and before the launcher."""
 
-from __future__ import annotations
-
 import errno
 
 from workers.preparation.context import CannotPrepare, PreparationContext, UnusableJob

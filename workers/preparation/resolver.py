@@ -7,8 +7,6 @@ Installed frameworks are constraints. As mere preferences, they would let the ne
 bring its own torch.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import re

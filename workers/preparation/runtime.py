@@ -1,7 +1,5 @@
 """The runtime: the interpreter in which a job's launcher and ranks run. PURE."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Mapping
 from dataclasses import dataclass, field

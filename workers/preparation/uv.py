@@ -1,7 +1,5 @@
 """Runs uv with the node's package indexes, and decides whose fault a failure is."""
 
-from __future__ import annotations
-
 import configparser
 import contextlib
 import os

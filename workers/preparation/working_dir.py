@@ -5,8 +5,6 @@ later attempts reuse it, with everything that the script has written there. The 
 the bundle's entries, and zipfile never writes outside of the target.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import os
@@ -89,7 +87,7 @@ def hash_bundle_paths(url: str | None, paths: Collection[str]) -> str:
     with _open_entries(url, paths) as entries:
         for bundle, entry in sorted(entries, key=lambda pair: pair[1].filename):
             with bundle.open(entry) as file:
-                content_hash = hashlib.file_digest(file, "sha256").digest()  # type: ignore[arg-type]
+                content_hash = hashlib.file_digest(file, "sha256").digest()  # type: ignore[call-overload]
             total_hash.update(
                 repr((entry.filename, entry.external_attr >> 16, content_hash)).encode()
             )

@@ -15,8 +15,6 @@ description with the checksums of the image's blocks. NOTHING is the header of a
 header's ``sequence`` orders a rank's slots by age.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import threading
@@ -24,7 +22,6 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import TypeVar
 
 import xxhash
 
@@ -48,8 +45,6 @@ from workers.replication.sources import SectionAddress, SnapshotSource
 
 UNREACHABLE_S = 30.0  # how long we retry an unreachable source
 RETRY_S = 0.5
-
-T = TypeVar("T")
 
 
 class FetchCancelledError(Exception):
@@ -178,7 +173,7 @@ class SnapshotFetcher:
         self._try_sources(sources, part.address, part.fetch_from)
         return True
 
-    def _try_sources(
+    def _try_sources[T](
         self,
         sources: Sequence[SnapshotSource],
         address: SectionAddress,

@@ -10,8 +10,6 @@
   that under the lock.
 """
 
-from __future__ import annotations
-
 import contextlib
 import gc
 import os
@@ -149,8 +147,9 @@ class ParityWriter:
         can_reuse_files = restored and self._files and is_idle and before._shape == self._shape
         if not can_reuse_files:
             drop_parity(self._shm, lambda head: head.step <= restored)
-            if before._files:  # freeing much memory takes seconds
-                start_thread(before._unmap_files)
+            # Without mappings there is nothing to free, and a collection would delay the launch.
+            if before._writes or any(file.memory for pair in before._files for file in pair):
+                start_thread(before._unmap_files)  # freeing much memory takes seconds
             return
         self._files = before._files
         for path, _, head in iter_parity_files(self._shm):

@@ -10,8 +10,6 @@ XOR of one block of each covered rank. The head says what the file covers, so it
 knowing the group that wrote it. The writer clears the head first and writes it last.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

@@ -10,8 +10,6 @@ checksums of its blocks. With n holders, block b of the image is in stripe b % n
 has rows, each the XOR of one block of every rank that it covers.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Callable, Iterator, Mapping

@@ -11,8 +11,6 @@ value as JSON, and raw bytes may follow it. A ``PeerChannel`` blocks, so the byt
 without the GIL.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import hmac
@@ -22,15 +20,13 @@ import socket
 import struct
 from collections.abc import Callable, Iterator
 from functools import cache
-from typing import Any, TypeVar
+from typing import Any
 
 from pydantic import TypeAdapter, ValidationError
 
 from keepstep.protocol.peer_address import PeerAddress, address_family
 from keepstep.state.tree import StateError
 from workers.system.background import run_in_thread
-
-T = TypeVar("T")
 
 GREETING = b"KEEPSTEP"
 CALLER_ROLE = b"caller"
@@ -115,7 +111,7 @@ class PeerChannel:
     def _send(self, name: str, body: bytes) -> None:
         self.send_bytes(_LENGTHS.pack(len(name), len(body)) + name.encode() + body)
 
-    def receive(self, *kinds: type[T]) -> T:
+    def receive[T](self, *kinds: type[T]) -> T:
         """Return the next message, which must be one of the dataclasses ``kinds``.
 
         Raises StateError if the other end refused.
@@ -200,7 +196,7 @@ class PeerServer:
         self._callers: set[asyncio.Task[None]] = set()
         self._untrusted_peers: dict[socket.socket, None] = {}  # oldest first
 
-    def handle(self, kind: type[T], handler: Callable[[T, PeerChannel], None]) -> None:
+    def handle[T](self, kind: type[T], handler: Callable[[T, PeerChannel], None]) -> None:
         """Answer the requests of a dataclass ``kind``, in a thread.
 
         Until it has sent anything, a handler may raise StateError.

@@ -11,8 +11,6 @@ much smaller summary says where its shards lie, and which other ranks' states ha
 frame is a header with a size, then a piece or the text of an error.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import random
@@ -25,7 +23,7 @@ from dataclasses import dataclass
 from functools import lru_cache, partial
 from itertools import groupby
 from pathlib import Path
-from typing import Annotated, NamedTuple, TypeVar
+from typing import Annotated, NamedTuple
 
 import xxhash
 from pydantic import StringConstraints
@@ -56,8 +54,6 @@ SUMMARIES = 8192  # every node asks for them
 _LENGTH_BYTES = 8
 
 _summarizing = threading.Lock()  # or each node that asks early would repeat that work
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True)
@@ -285,7 +281,7 @@ class PieceRelay:
                     partial(_fetch_frames, copies, deque(run)), holder
                 )
 
-    def _ask_with_retries(
+    def _ask_with_retries[T](
         self, ask: Callable[[PeerChannel], Iterator[T]], holder: PeerAddress
     ) -> Iterator[T]:
         """Connect to the holder and yield from ``ask``. Retry for UNREACHABLE_S if that breaks.

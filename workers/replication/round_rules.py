@@ -19,8 +19,6 @@ A verdict's ``next`` is the first step that may still become safe. A request wit
 collects, and a higher one counts the tries to protect.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from typing import Any

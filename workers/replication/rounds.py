@@ -9,8 +9,6 @@ The root is the first node of the tree. Each request carries a verdict, which te
 steps to keep.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import threading

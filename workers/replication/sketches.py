@@ -5,8 +5,6 @@ Each node adds one file of sketches to a checkpoint's folder. The manifest does 
 checkpoint is valid without it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import struct
 from collections.abc import Iterable, Iterator, Sequence
@@ -81,7 +79,7 @@ def _iter_usable_headers(shm: Path, rank: int) -> Iterator[SketchHeader]:
         # ``step`` is the job's step at which the newest stage ended. If a stop has interrupted that
         # stage, it will continue, so its sketches count from its start, ``stopped_from``.
         first_usable_step = stage.step if stage.stopped_from is None else stage.stopped_from
-    except (OSError, ValueError):  # we know of no stage that has ended
+    except OSError, ValueError:  # we know of no stage that has ended
         first_usable_step = 0
     for base_step, sketch in read_sketches(shm, rank).items():
         with contextlib.suppress(StateError, OSError):

@@ -9,8 +9,6 @@ arrays, then its description. A range counts in these bytes, so it means the sam
 Storage is not a source, because a checkpoint has another layout than a slot.
 """
 
-from __future__ import annotations
-
 import contextlib
 import glob
 import os

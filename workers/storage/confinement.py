@@ -10,8 +10,6 @@
 A *handle* is a descriptor opened with O_PATH. It only names a file, so opening it has no effect.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

@@ -8,8 +8,6 @@ Local and network folders use plain system calls, everything else uses fsspec.
 - Free space decides whether a disk is full, not the error code.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import glob

@@ -8,8 +8,6 @@
 - ``last-report.json``: for the server, the report of an attempt whose nodes shut down.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 from dataclasses import asdict, dataclass, replace
@@ -54,7 +52,7 @@ def has_owner(storage_url: str) -> bool:
     """Return whether the file exists, whatever it holds. Raises OSError."""
     try:
         open_folder(storage_url).open(OWNER).close()  # NFS would answer a stat from its cache
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return False
     except StateError:  # the job has put something else there
         pass
@@ -140,7 +138,7 @@ def read_outcome(storage_url: str, job_id: str) -> RunEnded | None:
         return None
     try:
         ended = _RUN_ENDED.validate_json(read_small_file(folder, NAME))
-    except (ValidationError, StateError):
+    except ValidationError, StateError:
         return None
     # The job can forge this file. So accept only a time that makes a valid date, and only success
     # or failure. Any other outcome could lead to a new attempt, which would end on this file again.
@@ -177,7 +175,7 @@ def read_last_report(storage_url: str, job_id: str, attempt: int) -> GroupReport
             read_small_file(folder, LAST_REPORT, MAX_REPORT_BYTES), object_hook=_with_number_keys
         )
         report: GroupReport = sanitize(GroupReport, parsed, "report")[0]
-    except (ValueError, RecursionError, StateError):
+    except ValueError, RecursionError, StateError:
         return None
     is_of_this_attempt = (report.job_id, report.attempt) == (job_id, attempt)
     return _quote_texts(report) if is_of_this_attempt and report.outcome is not None else None

@@ -4,8 +4,6 @@ s3fs sends parts in parallel only from a local file or from one buffer. So we ma
 multipart upload ourselves, through its client. Other stores use fsspec's buffered file.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from itertools import chain

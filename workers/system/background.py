@@ -8,8 +8,6 @@ Only ``api.http.threads`` has a pool of its own: a request that could not begin 
 run.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import threading
@@ -17,13 +15,10 @@ import time
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator
 from concurrent import futures
 from contextlib import contextmanager
-from typing import Any, TypeVar
-
-T = TypeVar("T")
-ItemT = TypeVar("ItemT")
+from typing import Any
 
 
-def start_thread(function: Callable[..., T], *args: Any) -> futures.Future[T]:
+def start_thread[T](function: Callable[..., T], *args: Any) -> futures.Future[T]:
     """Run ``function(*args)`` in a daemon thread.
 
     A pool would keep the process from exiting until a long call has ended.
@@ -43,7 +38,9 @@ def start_thread(function: Callable[..., T], *args: Any) -> futures.Future[T]:
     return call
 
 
-def map_in_threads(function: Callable[[ItemT], T], items: Iterable[ItemT], most: int) -> list[T]:
+def map_in_threads[Item, T](
+    function: Callable[[Item], T], items: Iterable[Item], most: int
+) -> list[T]:
     """Return the result for each item, with at most ``most`` calls at a time.
 
     It takes only one item ahead. An error stops it within ``most`` items, and is raised once the
@@ -77,7 +74,9 @@ def background_loop(
         thread.join(wait_s)
 
 
-async def run_in_thread(function: Callable[..., T], *args: Any, limit_s: float | None = None) -> T:
+async def run_in_thread[T](
+    function: Callable[..., T], *args: Any, limit_s: float | None = None
+) -> T:
     """Return ``function(*args)`` without blocking the loop.
 
     Raises what it raises, and TimeoutError after ``limit_s`` seconds.
@@ -98,7 +97,7 @@ class ProgressClock:
         return time.monotonic() - self._ticked_at
 
 
-async def wait_unless_stalled(
+async def wait_unless_stalled[T](
     work: Awaitable[T], idle_s: Callable[[], float], stall_s: float, problem: str
 ) -> T:
     """Return the result of ``work``, however long it takes.
@@ -126,7 +125,7 @@ class BoundedExecutor:
         self._free_slots = threading.BoundedSemaphore(most)
         self._given_up: set[futures.Future[Any]] = set()
 
-    def begin(
+    def begin[T](
         self, function: Callable[..., T], *args: Any, wait_s: float = 0.0
     ) -> futures.Future[T]:
         """Start ``function(*args)``.
@@ -150,7 +149,7 @@ class BoundedExecutor:
             self._free_slots.release()
             raise
 
-    def wait(self, function: Callable[..., T], *args: Any, limit_s: float | None = None) -> T:
+    def wait[T](self, function: Callable[..., T], *args: Any, limit_s: float | None = None) -> T:
         """Return ``function(*args)``.
 
         Raises what it raises, and TimeoutError after ``limit_s`` seconds or if no place is free.
@@ -160,7 +159,7 @@ class BoundedExecutor:
             raise TimeoutError(f"no answer within {limit_s:g} s")
         return call.result()
 
-    async def make(self, function: Callable[..., T], *args: Any, limit_s: float) -> T:
+    async def make[T](self, function: Callable[..., T], *args: Any, limit_s: float) -> T:
         """Return ``function(*args)`` without blocking the event loop.
 
         Raises like ``wait``. A call that we stop waiting for counts as hanging until it returns.
@@ -168,7 +167,7 @@ class BoundedExecutor:
         call = self.begin(function, *args)
         try:
             return await asyncio.wait_for(asyncio.wrap_future(call), limit_s)
-        except (TimeoutError, asyncio.CancelledError):
+        except TimeoutError, asyncio.CancelledError:
             self._given_up = {*self._list_hanging_calls(), call}
             raise
 

@@ -4,8 +4,6 @@ Setting the machine's time does not move them, and they count the time that the 
 suspended.
 """
 
-from __future__ import annotations
-
 import time
 
 

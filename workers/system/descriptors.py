@@ -2,8 +2,6 @@
 its use.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import os
@@ -121,7 +119,7 @@ def _try_enter(current: int, name: str, mount: int) -> bool:
     """
     try:
         folder = os.open(name, FOLDER_HANDLE, dir_fd=current)
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return False
     with closing_fd(folder):
         if mount_id(folder) != mount:

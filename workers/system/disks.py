@@ -4,8 +4,6 @@ We ask the file system, because an error number may come from elsewhere or get l
 file system that does not answer costs at most ANSWER_S.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Iterable

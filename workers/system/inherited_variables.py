@@ -3,8 +3,6 @@
 It is a list of what passes, because no rule can recognize every credential.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping
 from fnmatch import fnmatchcase

@@ -4,8 +4,6 @@ Its agent joins the cgroup as root, so no process of the job can leave it. With 
 processes needs a second cgroup of the same name.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

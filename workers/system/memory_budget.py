@@ -1,7 +1,5 @@
 """Limits the memory of a list whose length and names a job chooses. PURE."""
 
-from __future__ import annotations
-
 import sys
 
 ENTRY_BYTES = 128  # of a small object that holds the strings

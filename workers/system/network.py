@@ -6,8 +6,6 @@ other job on the machine takes the same one. The kernel frees the socket with it
 separates such names by network namespace, just like ports.
 """
 
-from __future__ import annotations
-
 import contextlib
 import random
 import socket

@@ -1,7 +1,5 @@
 """Keeps other users and cleaners out of our files and folders, and leaves theirs alone."""
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import os

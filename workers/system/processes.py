@@ -8,8 +8,6 @@ installation that runs the job.
 A ``key`` is the start of a mark, and so selects a job, a group, or one of its nodes.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

@@ -9,8 +9,6 @@ client certificate before they give up root. It cannot accept connections, and r
 the token. But it is enough to crash Ray, so they read a job's files through ``open_job_file``.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import os
 import socket
@@ -25,6 +23,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
+from keepstep.system.shared_memory import create_memory_file
 from workers.system.private_files import private_opener
 from workers.system.ray_token import derive_key, is_token_required, read_token
 
@@ -119,7 +118,7 @@ def hold_pem(pem: bytes) -> Path:
 
     Return a path that works only here, also after a switch of users. Raises OSError.
     """
-    descriptor = os.memfd_create("ray-tls")
+    descriptor = create_memory_file("ray-tls")
     os.write(descriptor, pem)
     # Make it read-only. Otherwise a job could plant a symlink to this path, and so trick its agent
     # into overwriting the file with another certificate authority.

@@ -3,8 +3,6 @@
 Whoever has the token can run programs as the user of Ray.
 """
 
-from __future__ import annotations
-
 import hmac
 import os
 from pathlib import Path

@@ -7,8 +7,6 @@ it would be killed in their place.
 Ray is imported late, because it reads its settings then.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import resource

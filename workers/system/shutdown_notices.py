@@ -5,8 +5,6 @@ Writing needs Ray's token, so a job with a Unix user cannot forge one. A notice 
 id, so it never applies to the machine's next start.
 """
 
-from __future__ import annotations
-
 import uuid
 from collections.abc import Iterable
 from typing import Any

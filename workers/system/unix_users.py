@@ -9,8 +9,6 @@ A root process uses ``file_rights_of``, as file servers do: see setfsuid(2). The
 each access, so no link, mount or race can get more. Other threads keep their rights.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import fcntl
@@ -33,6 +31,7 @@ from workers.system.ray_token import TOKEN, find_token_file, is_token_required
 
 PR_SET_DUMPABLE = 4
 NO_GROUP = 65534
+NOBODY = pwd.struct_passwd(("nobody", "x", 65534, NO_GROUP, "", "/nonexistent", ""))
 # No account has it, so no user can attach a debugger to a process of this group.
 RESERVED_GROUP = 65535
 REMOVE_S = 10.0
@@ -141,14 +140,6 @@ def make_account(name: str, uid: int, home: Path) -> pwd.struct_passwd:
                 f"its id {uid} belongs to the {kind} {holder} on this machine; {remedy}"
             )
     return pwd.struct_passwd((name, "x", uid, uid, "", str(home), "/bin/sh"))
-
-
-def make_nobody() -> pwd.struct_passwd:
-    """Return an account without rights.
-
-    As a constant, it would make Python 3.11 print a SystemError at exit.
-    """
-    return pwd.struct_passwd(("nobody", "x", 65534, NO_GROUP, "", "/nonexistent", ""))
 
 
 def device_groups(folder: Path = Path("/dev")) -> set[int]:

@@ -1,7 +1,5 @@
 """The server's commands. ``keepstep`` finds them through the entry point ``keepstep.commands``."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import wraps
 from typing import Any

@@ -1,7 +1,5 @@
 """The commands `keepstep db upgrade`, `check`, `backup`, `restore` and `release`."""
 
-from __future__ import annotations
-
 import signal
 import sys
 from dataclasses import asdict

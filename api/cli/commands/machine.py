@@ -5,8 +5,6 @@ membership, in the state folder. The node then runs from that file, either in th
 systemd service.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Callable

@@ -4,8 +4,6 @@ Modules that only a server needs, such as its settings, are imported where they 
 `keepstep --help` is fast.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import signal

@@ -9,8 +9,6 @@ KeepStep injects the first two as drills. Ranks report values such as "weights",
 weights at a fixed step, and "halfway", a hash of the weights just before the fault.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime

@@ -4,8 +4,6 @@ Only child processes touch the GPUs. The report is for bug reports, so it has no
 Progress goes to stderr, so that stdout is only the report.
 """
 
-from __future__ import annotations
-
 import getpass
 import json
 import os

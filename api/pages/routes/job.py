@@ -5,8 +5,6 @@ again every few seconds. For an action, a GET asks for confirmation, and the POS
 acts.
 """
 
-from __future__ import annotations
-
 import uuid
 from collections.abc import Callable
 from functools import partial

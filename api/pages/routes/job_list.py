@@ -1,7 +1,5 @@
 """The list of jobs, and the page that compares one metric of several jobs."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from typing import Annotated, Literal

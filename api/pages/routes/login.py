@@ -5,8 +5,6 @@ through single sign-on. A principal is the user behind any of these. ``verifier.
 failed try and delays its answer, which slows down guessing.
 """
 
-from __future__ import annotations
-
 import re
 from contextlib import suppress
 

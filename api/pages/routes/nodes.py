@@ -1,7 +1,5 @@
 """The pages of all nodes and of one node, and their actions."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from typing import Literal

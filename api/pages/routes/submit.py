@@ -6,8 +6,6 @@ Invariants: the form carries all state; only "start" creates a job; each review 
 idempotency key, so it starts at most one.
 """
 
-from __future__ import annotations
-
 import uuid
 from typing import IO, Literal
 

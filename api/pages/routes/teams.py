@@ -4,8 +4,6 @@ Everyone sees the projects, and the usage: what jobs cost, what was wasted, and 
 idle. Admins also see users and the audit log.
 """
 
-from __future__ import annotations
-
 import io
 import json
 import sys

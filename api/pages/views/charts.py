@@ -5,8 +5,6 @@ color such as "var(--go)" with its value in the stylesheet. Times are Unix milli
 Plotly shows in the reader's zone. Plotly reads tags in all text, so names go through ``as_label``.
 """
 
-from __future__ import annotations
-
 import html
 import math
 from bisect import bisect

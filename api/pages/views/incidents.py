@@ -1,7 +1,5 @@
 """Puts incidents into words. PURE."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter, defaultdict
 from collections.abc import Sequence

@@ -4,8 +4,6 @@ One has a job's metric, step time and GPUs on one time axis, with its incidents.
 one metric of several jobs.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Sequence
 from itertools import accumulate, pairwise
@@ -129,7 +127,7 @@ def build_job_chart(
     # The job waits or starts from the end of one attempt until the next has started.
     ends = [attempts[0].created_at, *(attempt.ended_at or span.end for attempt in attempts)]
     starts = [*(each.started_at or each.ended_at or span.end for each in attempts), span.end]
-    waits = [wait for wait in map(TimeSpan, ends, starts) if wait.overlaps(*span)]
+    waits = [wait for wait in map(TimeSpan, ends, starts, strict=True) if wait.overlaps(*span)]
     panels = _build_curve_panels(curve, [*waits, *outages]) + ([gpus] if gpus else [])
     shades = [_shade(wait, "var(--edge)") for wait in waits[-MAX_SHADES:]]
     shades += [_shade(outage, "var(--lost)") for outage in [*outages][-MAX_SHADES:]]

@@ -3,8 +3,6 @@
 PURE: a spec never makes the server read its own files or environment.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import yaml

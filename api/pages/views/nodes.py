@@ -1,7 +1,5 @@
 """Lays out the REST answers about nodes for the pages: groups, heat map and capacity. PURE."""
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_right
 from collections import Counter

@@ -5,8 +5,6 @@ of the chart covers one or more buckets. A rank's own work is the part of a step
 and computes. All ranks have the same step time, so only their own work shows which one is slow.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from datetime import date, timedelta
 from statistics import median_low

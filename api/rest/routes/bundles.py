@@ -1,7 +1,5 @@
 """Code bundles: zip files identified by their sha256."""
 
-from __future__ import annotations
-
 import pathlib
 import tempfile
 from typing import Annotated

@@ -1,7 +1,5 @@
 """Operations on a job's checkpoints."""
 
-from __future__ import annotations
-
 from typing import Annotated, Literal
 
 from fastapi import APIRouter, Path

@@ -1,7 +1,5 @@
 """What jobs cost: the ledger of one job, and the usage of all."""
 
-from __future__ import annotations
-
 import re
 from typing import Annotated
 

@@ -1,7 +1,5 @@
 """List and download a job's outputs and the files that its script has saved."""
 
-from __future__ import annotations
-
 import re
 from typing import Annotated
 

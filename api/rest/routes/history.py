@@ -4,8 +4,6 @@ Events can be followed as server-sent events until the job has ended. Each is se
 order. Its id lets the client continue after a disconnect.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncGenerator

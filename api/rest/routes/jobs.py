@@ -1,7 +1,5 @@
 """Operations on jobs."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 from typing import Annotated, Any

@@ -1,7 +1,5 @@
 """A look into a running job: the stacks of its ranks, and commands beside them."""
 
-from __future__ import annotations
-
 from base64 import b64decode, b64encode
 from typing import Annotated
 

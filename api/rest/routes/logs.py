@@ -1,7 +1,5 @@
 """The logs of a job's ranks."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 from fastapi import APIRouter, Header, Query

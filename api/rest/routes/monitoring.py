@@ -1,7 +1,5 @@
 """How the server and its cluster are doing: health checks, the status, and Prometheus metrics."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence

@@ -3,8 +3,6 @@
 The requests of `keepstep join` are not in the public API, and ``auth`` checks their token.
 """
 
-from __future__ import annotations
-
 from typing import Annotated, Any
 
 from fastapi import APIRouter, Body, Path, Request, Response

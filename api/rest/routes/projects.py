@@ -1,7 +1,5 @@
 """Projects, their quotas, and who preempted whom."""
 
-from __future__ import annotations
-
 import re
 from typing import Annotated, Any
 

@@ -1,7 +1,5 @@
 """The targets of notifications: webhooks, mail and chat."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 from fastapi import APIRouter, Path

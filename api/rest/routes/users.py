@@ -1,7 +1,5 @@
 """Users, their tokens, the audit log, and links that sign a browser in."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 from fastapi import APIRouter, Path, Query, Request

@@ -70,7 +70,7 @@ class RestrictedYamlLoader(yaml.SafeLoader):
         super().__init__(stream)
         self._values_by_node: dict[yaml.Node | None, int] = {}  # with all aliases expanded
 
-    def compose_node(self, parent: yaml.Node | None, index: int) -> yaml.Node | None:
+    def compose_node(self, parent: yaml.Node | None, index: yaml.Node | int | None) -> yaml.Node:
         """Compose a node as PyYAML does, unless its aliases make it huge or endless."""
         event = self.peek_event()  # type: ignore[no-untyped-call]
         node = super().compose_node(parent, index)

@@ -232,7 +232,7 @@ class ReplayCallback(DualKerasCallback):
 class BatchReplay(ReplayCallback):
     """Reads the finished batches of the current epoch."""
 
-    def __init__(self, arrive: Callable[[], None], batches: int) -> None:
+    def __init__(self, arrive: Callable[[], None], batches: float) -> None:
         super().__init__(arrive, creates_variables=True)  # those of the metrics
         self._batches = batches
 

@@ -13,10 +13,9 @@ import json
 import os
 import signal
 import sys
-import tempfile
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
-from typing import IO, Any, TypeVar
+from typing import Any, TypeVar
 
 from keepstep.patches.launching import (
     JAX_STARTED,
@@ -26,6 +25,7 @@ from keepstep.patches.launching import (
 )
 from keepstep.patches.patch import LibraryPatch
 from keepstep.system.accelerators.vendors import VENDORS, GpuVendor
+from keepstep.system.shared_memory import create_memory_file
 
 T = TypeVar("T")
 
@@ -40,7 +40,7 @@ def call_in_fork(function: Callable[[], T], crashed: str) -> T | str:
     Return ``crashed`` if the function raises, the fork dies, or it takes over ``FORK_LIMIT_S``.
     """
     # Use a file: with a pipe, we would have to wait for any process that the fork leaves running.
-    with _open_memory_file() as file:
+    with open(create_memory_file("result"), "w+") as file:
         # The fork would inherit our buffered output, and could print it a second time.
         sys.stdout.flush()
         pid = os.fork()
@@ -54,12 +54,6 @@ def call_in_fork(function: Callable[[], T], crashed: str) -> T | str:
         file.seek(0)
         text = file.read()
         return json.loads(text) if text else crashed
-
-
-def _open_memory_file() -> IO[str]:
-    if hasattr(os, "memfd_create"):  # some of conda's builds of Python lack it
-        return open(os.memfd_create("result"), "w+")
-    return tempfile.TemporaryFile("w+", dir="/dev/shm")
 
 
 @contextlib.contextmanager

@@ -4,8 +4,6 @@ Its name comes from its content, and appears in logs and chats. So knowing a nam
 The uploads of release 0.3 keep the owners that they had.
 """
 
-from __future__ import annotations
-
 from orchestrator.accounts.model import Permission
 from orchestrator.accounts.principal import ScopedService
 from orchestrator.accounts.store import SqlProjects

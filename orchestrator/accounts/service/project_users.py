@@ -5,8 +5,6 @@ user who is no admin, every other project gets one with its next job. A project 
 all its jobs use it, also an admin's.
 """
 
-from __future__ import annotations
-
 import functools
 import os
 import pwd

@@ -1,7 +1,5 @@
 """Projects: their settings, what they use, and who preempted whom."""
 
-from __future__ import annotations
-
 import json
 import threading
 from collections import Counter

@@ -1,7 +1,5 @@
 """Users and their tokens. A token's secret is shown once and never stored."""
 
-from __future__ import annotations
-
 import hashlib
 import re
 import secrets

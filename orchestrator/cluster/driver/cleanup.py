@@ -12,8 +12,6 @@ A group's key is ``<job>.<attempt>``. A cleanup kills its processes and removes 
 cluster share one site.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable, Collection

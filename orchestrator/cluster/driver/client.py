@@ -7,8 +7,6 @@ Each call has a number, which its response repeats. The driver is "silent" if a 
 and no message at all has come since that call began.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import os

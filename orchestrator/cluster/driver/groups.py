@@ -13,8 +13,6 @@ imported.
 A placement group is also called a reservation. ``key`` is ``<job>.<attempt>`` or that pair.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import re

@@ -11,8 +11,6 @@ report's ``memory`` is the monitor's state as text, from which its successor sta
 ``settled`` once its monitor has run long enough to find lasting faults.
 """
 
-from __future__ import annotations
-
 import logging
 import secrets
 import statistics

@@ -1,7 +1,5 @@
 """NodeBackend over Ray. A lost node stays listed as UNREACHABLE for ``SHOW_LOST_S`` seconds."""
 
-from __future__ import annotations
-
 import time
 from dataclasses import replace
 from typing import Any

@@ -7,8 +7,6 @@ or hangs. The process ends with the server, when their socket closes.
 It refuses a cluster that runs another version of KeepStep. Ray checks its own, and Python's.
 """
 
-from __future__ import annotations
-
 import gc
 import logging
 import os
@@ -129,7 +127,7 @@ def main() -> None:
                 number, name, args, kwargs = server.recv()
                 call = partial(attrgetter(name)(adapters), *args, **kwargs)
                 pool.submit(_respond, responses, number, call)
-    except (EOFError, OSError):
+    except EOFError, OSError:
         os._exit(0)  # a normal exit would wait for the cluster, which may be gone
 
 

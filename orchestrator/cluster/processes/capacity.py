@@ -2,8 +2,6 @@
 container, systemd unit or Slurm job.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import socket

@@ -6,8 +6,6 @@ One of them, the guard holder, keeps the "guards" open: sockets that are bound t
 so that no job can take that port while no server runs.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess
@@ -214,7 +212,7 @@ def list_cluster_processes(cluster_id: str) -> set[psutil.Process]:
                 and process.status() != psutil.STATUS_ZOMBIE
             ):
                 marked |= {process, *process.children(recursive=True)}
-        except (psutil.NoSuchProcess, psutil.AccessDenied):
+        except psutil.NoSuchProcess, psutil.AccessDenied:
             continue
     caller = psutil.Process()
     return marked - {caller, *caller.parents()}

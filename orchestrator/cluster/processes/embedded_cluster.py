@@ -14,8 +14,6 @@ It outlives the server, which finds it again through the state folder.
 "Guards" are sockets that keep jobs from taking the server's port while no server runs.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import os

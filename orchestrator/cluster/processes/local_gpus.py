@@ -4,8 +4,6 @@ Ray numbers the GPUs of each node from 0, and translates the numbers with the ra
 visible GPUs. Without such a list, all nodes would use the same GPUs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from keepstep.system.accelerators.vendors import AMD, NVIDIA

@@ -6,8 +6,6 @@ Each gets a supervisor that outlives it. They are forks, so that Ray is imported
 ports to the network, and break the cluster when a laptop changes its Wi-Fi.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import sys

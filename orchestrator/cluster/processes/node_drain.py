@@ -8,8 +8,6 @@ A group's key is ``<job>.<attempt>``. It has a reservation, a Ray placement grou
 nodes.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import re

@@ -5,8 +5,6 @@ A process can join only one Ray cluster, and Ray may abort it. So each start is 
 our signals and ends with us.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import threading

@@ -4,8 +4,6 @@ The node's processes end with this one. To "drain" the node is to announce its s
 until its jobs have saved or moved.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

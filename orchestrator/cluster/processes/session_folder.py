@@ -6,8 +6,6 @@ through an open descriptor. So we keep one open for each, and put a link to /pro
 of a removed file.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

@@ -5,8 +5,6 @@ how long a job pays. The coordinator's timesheet only divides that time into buc
 steps or recovery.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace

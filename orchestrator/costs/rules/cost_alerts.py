@@ -1,7 +1,5 @@
 """What KeepStep says when a job or a project comes close to its cost limit. PURE."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from keepstep.common.formatting import format_duration, format_money

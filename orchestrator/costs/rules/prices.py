@@ -3,8 +3,6 @@
 Invariant: a missing price is named. It never counts as zero without notice.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass

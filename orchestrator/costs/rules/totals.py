@@ -4,8 +4,6 @@ Advice is given only if the job's owner can act on it. A failed job gets none: i
 the failure first.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass, field, replace

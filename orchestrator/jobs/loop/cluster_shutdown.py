@@ -6,8 +6,6 @@ newest state and are marked as taken down, which does not count as a failure.
 ``fence`` comes from the lease that the caller has taken from the server.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace

@@ -10,8 +10,6 @@
 Its Prometheus counters live in memory, so deleting a job does not lower them.
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 import time
@@ -433,7 +431,7 @@ class Reconciler:
             return self._node_pass.run(cluster, fence)
         except VersionConflictError:
             self._wake.set()  # someone has just changed a node, so decide again at once
-        except (Unavailable, LeaseLost):
+        except Unavailable, LeaseLost:
             raise
         except Exception:
             self._errors += 1
@@ -444,7 +442,7 @@ class Reconciler:
         """Check the cost limits. If that fails, jobs go on with the limits as they are saved."""
         try:
             return cluster if self._cost_pass is None else self._cost_pass.run(cluster, fence, now)
-        except (Unavailable, LeaseLost):
+        except Unavailable, LeaseLost:
             raise
         except Exception:
             self._errors += 1
@@ -467,7 +465,7 @@ class Reconciler:
                 saved_updates.append(update)
             except VersionConflictError:
                 conflicts += 1
-            except (Unavailable, LeaseLost):
+            except Unavailable, LeaseLost:
                 raise
             except Exception:
                 self._errors += 1

@@ -3,8 +3,6 @@
 An error in a rule for one job does not stop the others.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from orchestrator.costs.model import LedgerPeriod

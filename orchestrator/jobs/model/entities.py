@@ -7,8 +7,6 @@ not exist, or that its cluster has ended, once it has lasted longer than ranks c
 own.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from typing import Annotated

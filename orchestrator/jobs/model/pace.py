@@ -4,8 +4,6 @@ A timesheet is a coordinator's running count of an attempt's steps, and of its s
 Its settled seconds are those whose bucket is certain.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import astuple, dataclass
 

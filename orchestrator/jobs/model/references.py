@@ -1,7 +1,5 @@
 """References: which job needs which checkpoint, output or bundle. PURE."""
 
-from __future__ import annotations
-
 import posixpath
 from collections.abc import Iterator
 from dataclasses import dataclass

@@ -6,8 +6,6 @@ reconciler sets it for all other causes.
 The reference shows the comments of ``JobState`` to users.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import Enum, StrEnum, auto
 from typing import NamedTuple

@@ -7,8 +7,6 @@ A stray group still exists although its attempt has ended, and its job is called
 broken if a rule has raised an error for it. Its fallbacks use none of those rules.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import replace
 

@@ -14,8 +14,6 @@ A launcher is a program such as torchrun at the start of the command.
 ``resources.left_open`` names the resources that the user has left out.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import re
@@ -346,7 +344,7 @@ def choose_framework_fields(
         if find_tool(command):
             return {"framework": "pytorch"}
         framework = guess_framework(command, zipfile.Path(code)) if code else "plain"
-    except (ValueError, LookupError, TypeError, OSError):  # validation explains a bad spec
+    except ValueError, LookupError, TypeError, OSError:  # validation explains a bad spec
         return {}
     if framework == "pytorch":
         # With this strategy, a single rank runs as it would without KeepStep.

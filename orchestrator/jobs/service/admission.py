@@ -1,7 +1,5 @@
 """Gives a new job its project, and refuses what that project can never run or must not read."""
 
-from __future__ import annotations
-
 import os
 import posixpath
 import re

@@ -1,9 +1,6 @@
 """What users do with a job's checkpoints."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
-from typing import TypeVar
 
 from keepstep.protocol.reasons import EventReason
 from orchestrator.accounts.principal import ScopedService
@@ -21,8 +18,6 @@ from orchestrator.jobs.service.start_from import (
 from orchestrator.jobs.store.sql_store import SqlStore
 from orchestrator.storage.checkpoints import ArchiveStream, StoredCheckpoints
 from workers.contract.messages import CheckpointCheck
-
-T = TypeVar("T")
 
 
 class CheckpointService(ScopedService):
@@ -148,7 +143,7 @@ class CheckpointService(ScopedService):
         return checkpoint, _ask_storage(checkpoint, self._stored.archive)
 
 
-def _ask_storage(checkpoint: TrackedCheckpoint, ask: Callable[[str], T]) -> T:
+def _ask_storage[T](checkpoint: TrackedCheckpoint, ask: Callable[[str], T]) -> T:
     """Call ``ask`` with the URL of a checkpoint.
 
     Raises RefusedError if the checkpoint is damaged.

@@ -7,8 +7,6 @@
   submitted yet.
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 import time

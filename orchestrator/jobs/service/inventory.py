@@ -7,8 +7,6 @@ Invariant: only what was listed before the folder was read is taken off the list
 that is reported meanwhile stays.
 """
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Callable

@@ -6,8 +6,6 @@ its input and output.
 A drill injects a real fault, so that users can test their recovery.
 """
 
-from __future__ import annotations
-
 import re
 import secrets
 import shlex

@@ -9,8 +9,6 @@ A group's key is (job id, attempt). Its "view" says whether it is present, and h
 "Absent" means that Ray confirms that it is gone.
 """
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Callable, Mapping, Sequence

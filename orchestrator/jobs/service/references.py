@@ -4,8 +4,6 @@ A "reference" records that a job needs some data. Its source is another job's fo
 bundle of code. The jobs that still need some data are its "dependents".
 """
 
-from __future__ import annotations
-
 import logging
 import os
 from collections.abc import Iterable, Iterator, Sequence

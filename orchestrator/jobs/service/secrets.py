@@ -4,8 +4,6 @@ They are stored encrypted, and decrypted only for their group. A group never sta
 job's secrets.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping
 
 from keepstep.common.secrets import MIN_BYTES

@@ -8,8 +8,6 @@ are in ``JobQueries``.
 of its event.
 """
 
-from __future__ import annotations
-
 import json
 import threading
 from collections.abc import Callable, Mapping

@@ -7,8 +7,6 @@ is "ruined" if NaN has spread through it, or a rollback has abandoned it. Active
 old checkpoints, except pinned ones.
 """
 
-from __future__ import annotations
-
 import posixpath
 from collections.abc import Sequence
 from dataclasses import replace

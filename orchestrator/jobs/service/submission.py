@@ -5,8 +5,6 @@ from. ``chosen`` names the fields that the user left out and the server filled i
 are encrypted.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import threading

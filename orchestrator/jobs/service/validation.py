@@ -4,8 +4,6 @@ It reads the saved nodes, so a submit never waits for Ray. Inputs are checked as
 can see them, and outputs of other jobs are tied to their ids.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 

@@ -4,8 +4,6 @@ Changes are new values by dotted field name. PURE. Invariant: a changed spec is 
 one, with the same error messages.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

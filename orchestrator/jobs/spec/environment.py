@@ -3,8 +3,6 @@
 ``inputs`` is data that appears under inputs/NAME. ``runtime`` is their Python and their packages.
 """
 
-from __future__ import annotations
-
 import posixpath
 import re
 from typing import Annotated

@@ -3,8 +3,6 @@
 For a field that the job spec had in 0.3, the message says what to do instead.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from dataclasses import dataclass
@@ -229,6 +227,6 @@ def _suggest_value(item: Any) -> str:
 def _abbreviate_value(value: object) -> str:
     try:
         text = ascii(value) if isinstance(value, str) else repr(value)
-    except (RecursionError, ValueError):  # nested too deeply, or a number with thousands of digits
+    except RecursionError, ValueError:  # nested too deeply, or a number with thousands of digits
         return f"a {type(value).__name__} that is too large to show"
     return text if len(text) <= 60 else f"{text[:57]}..."

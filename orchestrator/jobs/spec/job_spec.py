@@ -5,8 +5,6 @@ given; this version can run every spec that it accepts; a dumped spec validates 
 except for the values of secrets, which are never dumped.
 """
 
-from __future__ import annotations
-
 import re
 from pathlib import PurePosixPath
 from typing import TYPE_CHECKING, Annotated, Any, Literal

@@ -3,8 +3,6 @@
 Rules that span sections are in ``job_spec``. PURE.
 """
 
-from __future__ import annotations
-
 import re
 from pathlib import PurePosixPath
 from typing import Annotated, Literal, TypeVar

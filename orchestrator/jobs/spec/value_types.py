@@ -1,7 +1,5 @@
 """Types of single values in the job spec: labels, variables and secrets. PURE."""
 
-from __future__ import annotations
-
 import re
 from typing import Annotated, Literal
 

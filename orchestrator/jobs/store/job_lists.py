@@ -4,8 +4,6 @@ A list consists of sections, each sorted by one time column. The newest-first li
 The active-first list has one for each active state, then one for the ended jobs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from itertools import accumulate
 from typing import Any, NamedTuple

@@ -3,8 +3,6 @@
 Invariant: each write to such a job or to its attempts raises the job's ``version``.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Sequence
 from operator import attrgetter

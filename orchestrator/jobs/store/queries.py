@@ -3,10 +3,8 @@
 A cursor marks the end of a page, and ``after`` takes the cursor from the previous page.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 from pydantic import TypeAdapter
 from sqlalchemy import (
@@ -59,7 +57,6 @@ from orchestrator.nodes.rules.gpu_use import GpuSample
 from orchestrator.nodes.store import read_samples
 from workers.contract.messages import Incident, NodePlace
 
-T = TypeVar("T")
 IDS_PER_QUERY = 10_000  # databases limit the number of parameters
 FINAL_STATES = sorted(state.value for state in FINAL)
 OPEN_STATES = sorted(state.value for state in JobState if not state.final)
@@ -402,7 +399,7 @@ class JobQueries:
         """Return figures over all jobs for ``/metrics``."""
         return read_job_metrics(self._engine)
 
-    def _read_history_page(
+    def _read_history_page[T](
         self,
         kind: str,
         cls: type[T],
@@ -428,7 +425,7 @@ class JobQueries:
         next_cursor = encode_cursor(kind, (rows[limit - 1].id,)) if len(rows) > limit else None
         return decode_readable_rows(cls, table, rows[:limit]), next_cursor
 
-    def _read_one(self, cls: type[T], table: Table, query: Executable) -> T | None:
+    def _read_one[T](self, cls: type[T], table: Table, query: Executable) -> T | None:
         rows = self._rows(query)
         return decode_row(cls, table, name_columns(table, rows[0])) if rows else None
 

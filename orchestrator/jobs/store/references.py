@@ -8,8 +8,6 @@ bundle of code. A job's "dependents" are the jobs with a reference to it that st
 - A submit and a removal lock the same source before they look. So one of them sees the other.
 """
 
-from __future__ import annotations
-
 import posixpath
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass

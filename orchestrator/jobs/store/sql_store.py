@@ -12,8 +12,6 @@ A job's "intent" is what users want of it, such as a cancel. Its "status" is wha
 decides, and an update is one such decision. "Sealed" means encrypted.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from dataclasses import replace
 from secrets import token_hex

@@ -4,8 +4,6 @@ The name alone identifies a machine: addresses change, and containers hide or co
 Names appear in routes, commands and file names. The GPU type is one of the labels.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace

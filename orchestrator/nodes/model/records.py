@@ -7,8 +7,6 @@ A person's cordon and KeepStep's are separate. With only one, a fault would eith
 operator's reason or fail to drain the node.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from dataclasses import dataclass, replace
 from enum import StrEnum

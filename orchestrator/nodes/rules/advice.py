@@ -3,8 +3,6 @@
 It asks for a person once for each outage of a node.
 """
 
-from __future__ import annotations
-
 import math
 import shlex
 from dataclasses import dataclass, replace

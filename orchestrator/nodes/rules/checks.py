@@ -4,8 +4,6 @@ A check without a result, or one that left out a GPU, proves nothing. A failed c
 running job.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from orchestrator.nodes.model.records import (

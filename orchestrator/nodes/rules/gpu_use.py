@@ -4,8 +4,6 @@ PURE. Invariant: only a measurement makes a GPU idle. One without a reading, or 
 doubt, is not.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import NamedTuple

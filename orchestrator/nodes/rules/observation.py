@@ -6,8 +6,6 @@ A record belongs to a machine, and is known by its name. A worker is one Ray nod
 and gets a new id at each start.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """What people can ask of a node. PURE. Each changes the record; the reconciler does the work."""
 
-from __future__ import annotations
-
 import shlex
 
 from orchestrator.errors import RefusedError

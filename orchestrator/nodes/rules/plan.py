@@ -5,8 +5,6 @@ many faults at once usually have one cause, or come from a wrong rule. It never 
 fault, because no job could run on that node.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property

@@ -11,8 +11,6 @@
 The machine acts on the conditions that hold now, and never touches a person's cordon.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from orchestrator.nodes.model.node import DesiredNodeState

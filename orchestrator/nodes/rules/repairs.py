@@ -12,8 +12,6 @@ A quarantine has at most one repair, so a failed one is not tried again. We must
 command reboots. That hits all nodes of the machine, and all jobs if it has the cluster's head.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 

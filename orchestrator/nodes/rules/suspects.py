@@ -4,8 +4,6 @@ A strike is a failure of a job that counts against a node. The cause may be in t
 that fails on several nodes gives none, and only a few nodes are ever out on suspicion.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Iterable, Sequence
 

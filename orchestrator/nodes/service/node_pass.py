@@ -7,8 +7,6 @@
 - It also saves the usage that the nodes' monitors report, and finds the GPUs that jobs leave idle.
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 from collections.abc import Callable, Collection, Mapping, Sequence

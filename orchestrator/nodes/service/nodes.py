@@ -4,8 +4,6 @@ They only save what a person wants; the reconciler does the work. They need only
 Ray does not respond, they use what the reconciler saw last. All can raise the store's Unavailable.
 """
 
-from __future__ import annotations
-
 import re
 import threading
 from collections.abc import Callable, Sequence

@@ -3,8 +3,6 @@
 PURE. Without a basis, there is no estimate.
 """
 
-from __future__ import annotations
-
 from orchestrator.jobs.model.entities import Job, is_training
 from orchestrator.jobs.rules.lifecycle.stopping import run_deadline
 

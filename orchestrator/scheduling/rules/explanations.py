@@ -3,8 +3,6 @@
 An obstacle is what keeps a job from its nodes. Each has one message.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime

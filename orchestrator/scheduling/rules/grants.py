@@ -19,8 +19,6 @@ Invariants
 and reports name nodes by their index in the attempt.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import replace
 from datetime import UTC, datetime

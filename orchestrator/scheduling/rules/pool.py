@@ -4,8 +4,6 @@ PURE. A domain is a set of nodes that agree in the labels ``NodeSelector.same``,
 nodes of one rack. A job's nodes are in one domain.
 """
 
-from __future__ import annotations
-
 import copy
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Sequence

@@ -11,8 +11,6 @@ Invariants
 - Claimed capacity belongs to the job until it starts, stops waiting, or a victim cannot leave.
 """
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_right
 from collections import Counter, defaultdict

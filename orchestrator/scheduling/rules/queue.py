@@ -3,8 +3,6 @@
 A job stays out of the queue while ``max_parallel`` others with its label have a turn.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace

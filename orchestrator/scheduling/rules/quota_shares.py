@@ -8,8 +8,6 @@ Invariants
   the GPUs that are in no quota.
 """
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_right, insort
 from collections import Counter, defaultdict

@@ -6,8 +6,6 @@ the job lacks for its full size, and ``wanted`` adds the spares. ``gone`` has th
 nodes, ``idle`` those of spares, and ``shunned`` the ids of nodes that it cannot use.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from typing import Any
@@ -88,7 +86,7 @@ def _free_capacity(node: Node, reserved: Iterable[tuple[Attempt, bool]]) -> Capa
         free_for_us = _subtract(free_for_us, attempt)
         if not is_known_to_ray:
             free_in_ray = _subtract(free_in_ray, attempt)
-    cpus, gpus, memory_gb = map(min, free_for_us, free_in_ray)
+    cpus, gpus, memory_gb = map(min, free_for_us, free_in_ray, strict=True)
     return make_capacity(max(0.0, cpus), max(0.0, gpus), max(0.0, memory_gb))
 
 

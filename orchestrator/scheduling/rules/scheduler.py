@@ -9,8 +9,6 @@ Invariants
   enough gets the reservation.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -129,7 +127,7 @@ class _SchedulerPass:
     def _serve_quotas(self, queues: Queues) -> Queues:
         """Serve the requests that fit into their project's quota, and return the others."""
         with_quota = [name for name in queues if self._accounts[name].project.quota]
-        borrowers = queues | {name: [] for name in with_quota}
+        borrowers: Queues = queues | {name: [] for name in with_quota}
         for request in heapq.merge(
             *(queues[name] for name in with_quota), key=attrgetter("key.across_projects")
         ):

@@ -1,7 +1,5 @@
 """Launchers whose ranks run the CUDA build of PyTorch on the stand-in."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing
 

@@ -4,8 +4,6 @@ The allocator, random state, ProcessGroupNCCL, watchdog and flight recorder are 
 stand_in.cpp lacks does nothing and reports success.
 """
 
-from __future__ import annotations
-
 import re
 import subprocess
 from importlib.util import find_spec

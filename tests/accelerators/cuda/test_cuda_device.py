@@ -1,7 +1,5 @@
 """A rank gets its GPU and NCCL."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from tests.accelerators.devices import PROGRAMS

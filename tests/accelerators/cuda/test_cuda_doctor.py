@@ -1,7 +1,5 @@
 """The job of `keepstep doctor --gpu` runs on the CUDA build of PyTorch."""
 
-from __future__ import annotations
-
 import pytest
 
 from api.cli.gpu_doctor.command import run_bare

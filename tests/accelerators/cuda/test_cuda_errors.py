@@ -1,7 +1,5 @@
 """The table has the real texts, and real ranks get its class, with and without a pending collective."""
 
-from __future__ import annotations
-
 import ctypes
 import mmap
 from importlib.util import find_spec

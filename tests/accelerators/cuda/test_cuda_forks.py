@@ -1,7 +1,5 @@
 """Forks can use CUDA after the imports of real libraries. If an import does start CUDA, ranks start cold."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """What `keepstep doctor --gpu` learns from the CUDA build of PyTorch."""
 
-from __future__ import annotations
-
 import pytest
 
 from api.cli.gpu_doctor.checks import DetectedGpu

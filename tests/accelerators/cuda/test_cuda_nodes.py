@@ -1,7 +1,5 @@
 """``keepstep up`` divides the machine's GPUs among its nodes."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

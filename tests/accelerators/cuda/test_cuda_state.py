@@ -1,7 +1,5 @@
 """What a restore does to CUDA's generators and to its allocator."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The host waits for CUDA only for a snapshot, which goes into page-locked memory."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """NCCL's process group: CPU tensors, timeouts, and hangs with no setting."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

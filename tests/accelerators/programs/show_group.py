@@ -10,9 +10,8 @@ import torch.distributed as dist
 
 import keepstep
 from keepstep.frameworks.pytorch.flight_recorder import summarize_dumps
-from keepstep.system.accelerators.vendors import accelerator_type
 
-device = torch.device(accelerator_type() or "cpu")
+device = torch.accelerator.current_accelerator(check_available=True) or torch.device("cpu")
 groups = {}
 if sys.argv[1] != "keepstep":
     timeout = timedelta(minutes=30) if sys.argv[1] == "impatient" else None

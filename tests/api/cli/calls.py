@@ -1,7 +1,5 @@
 """Runs the ``keepstep`` command as a user would, through a pipe or in a terminal."""
 
-from __future__ import annotations
-
 import fcntl
 import io
 import json

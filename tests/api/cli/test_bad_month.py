@@ -1,7 +1,5 @@
 """After hundreds of faults, the news is still on the first screen."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """The command `keepstep` against a real server, as a user starts it."""
 
-from __future__ import annotations
-
 import http.server
 import json
 import subprocess

@@ -1,7 +1,5 @@
 """What commands print in an 80-column terminal, and what they print without a terminal."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Our programs never import from the current folder. It may be a cloned repository, or writable by other users."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """Commands that wait for a job or follow it survive a short database outage, and still see the job end."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

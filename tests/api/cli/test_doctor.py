@@ -1,7 +1,5 @@
 """`keepstep doctor` finds each kind of problem, names it, and suggests a fix."""
 
-from __future__ import annotations
-
 import json
 import socket
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """How `keepstep up` and `keepstep down` treat the embedded cluster. Idle programs stand in for Ray's head."""
 
-from __future__ import annotations
-
 import json
 import secrets
 import subprocess

@@ -1,7 +1,5 @@
 """A checkpoint leaves a server as an export, and enters one through ``start_from.path``."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -1,7 +1,5 @@
 """`keepstep job files` and `keepstep download`, and the routes behind them."""
 
-from __future__ import annotations
-
 import io
 import json
 import os

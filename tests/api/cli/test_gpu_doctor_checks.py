@@ -1,7 +1,5 @@
 """`keepstep doctor --gpu` passes only what it has seen work, and its report reveals nothing private."""
 
-from __future__ import annotations
-
 import json
 import os
 import platform

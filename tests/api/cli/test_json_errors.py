@@ -1,7 +1,5 @@
 """With --json, every error is one JSON object on stderr, in the format of the REST API."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The command line accepts what people type first, and a mistake ends with the command to run."""
 
-from __future__ import annotations
-
 import json
 import re
 import socket

@@ -1,7 +1,5 @@
 """State folders and storage that other users can get into: closed or refused when a server starts, and found by `keepstep doctor`."""
 
-from __future__ import annotations
-
 import os
 import stat
 from pathlib import Path

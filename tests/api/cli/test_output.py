@@ -1,7 +1,5 @@
 """What people read: lists in an 80-column terminal, the facts of one job, and its events."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import replace
 

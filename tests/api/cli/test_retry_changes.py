@@ -1,7 +1,5 @@
 """`keepstep retry` with changed settings: how the client parses values, and how the server applies them."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

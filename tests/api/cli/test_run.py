@@ -1,7 +1,5 @@
 """Jobs with little or no YAML: commands in one string, numbers, `--set` and `keepstep run`."""
 
-from __future__ import annotations
-
 import io
 import subprocess
 import zipfile

@@ -1,7 +1,5 @@
 """Where settings come from, the token's file, and the one server of a state folder."""
 
-from __future__ import annotations
-
 import os
 import stat
 from concurrent.futures import ThreadPoolExecutor

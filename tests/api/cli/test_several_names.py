@@ -1,7 +1,5 @@
 """Commands that take several names, and which jobs `ls` lists."""
 
-from __future__ import annotations
-
 import pytest
 
 from keepstep import Client

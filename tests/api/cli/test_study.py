@@ -1,7 +1,5 @@
 """``keepstep study`` against a server without a cluster."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 from typing import Any

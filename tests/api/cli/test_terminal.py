@@ -1,7 +1,5 @@
 """Text from a job, a file or a server cannot send control sequences to the user's terminal."""
 
-from __future__ import annotations
-
 import io
 import json
 import re

@@ -1,7 +1,5 @@
 """What `keepstep up --host` chooses before Ray starts: address, port, size and certificate."""
 
-from __future__ import annotations
-
 import socket
 from dataclasses import replace
 from pathlib import Path

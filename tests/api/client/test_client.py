@@ -1,7 +1,5 @@
 """``keepstep.Client`` against a real server."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """A job gets its commit, with its branch and its tags, and nothing else of the repository."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -1,7 +1,5 @@
 """The light package works with other versions of Python and of its dependencies, and on a simulated macOS and Windows."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import subprocess
@@ -84,7 +82,7 @@ def test_each_framework_trains_alone_on_windows(framework: str) -> None:
     [
         ("3.10", "--resolution=lowest-direct"),
         ("3.12", "typer==0.25.*"),
-        ("3.14", "--resolution=highest"),
+        ("3.15", "--resolution=highest"),
     ],
 )
 def test_the_bounds_of_the_dependencies_are_true(server: Running, tmp_path: Path, version: str, choice: str) -> None:

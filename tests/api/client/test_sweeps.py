@@ -1,7 +1,5 @@
 """Sweeps, and the commands for all jobs with a label, on a server with a simulated node."""
 
-from __future__ import annotations
-
 import json
 import runpy
 import sys

@@ -1,7 +1,5 @@
 """The token of a server goes to that server and nowhere else."""
 
-from __future__ import annotations
-
 import http.server
 import threading
 from collections.abc import Iterator

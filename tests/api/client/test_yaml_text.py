@@ -1,7 +1,5 @@
 """No YAML, JSON or TOML input causes a traceback, fills the memory or takes forever."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Every input from a client is bounded and unambiguous. Otherwise the error names the field, the limit and the remedy."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """`keepstep join` against a real server with TLS, up to the start of Ray. The server has 127.0.0.2, and the machine 127.0.0.1."""
 
-from __future__ import annotations
-
 import json
 import os
 import socket

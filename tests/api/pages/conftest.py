@@ -1,7 +1,5 @@
 """An HTTP client that uses the pages as a browser without the script does."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 

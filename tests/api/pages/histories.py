@@ -1,7 +1,5 @@
 """Writes the history of a long job into a server's database and storage."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

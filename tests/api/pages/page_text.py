@@ -1,7 +1,5 @@
 """Reads the visible text of a job's page, and the chart of any page."""
 
-from __future__ import annotations
-
 import html
 import json
 import re

@@ -3,8 +3,6 @@
 To look at the pages yourself, set SCREENSHOTS to an existing folder.
 """
 
-from __future__ import annotations
-
 import math
 import os
 from collections.abc import Iterator

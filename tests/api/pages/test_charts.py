@@ -1,7 +1,5 @@
 """What the charts show, and how they behave in a browser."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """The page with a job's files."""
 
-from __future__ import annotations
-
 import re
 
 from tests.api.conftest import Running

@@ -1,7 +1,5 @@
 """What all pages share: polls, dialogs, error pages, headers and static files."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """What the commands, the API and the pages say about GPUs and node labels."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

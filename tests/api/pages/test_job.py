@@ -1,7 +1,5 @@
 """The pages of one job and one incident, from a real server."""
 
-from __future__ import annotations
-
 import re
 import threading
 from dataclasses import replace

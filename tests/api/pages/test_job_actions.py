@@ -1,7 +1,5 @@
 """Confirmation pages say what you would lose, and only their POST has an effect."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

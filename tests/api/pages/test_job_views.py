@@ -1,7 +1,5 @@
 """The rules behind the texts of a job's page."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import Any

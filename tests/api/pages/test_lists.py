@@ -1,7 +1,5 @@
 """The job list and the node pages, over a simulated cluster."""
 
-from __future__ import annotations
-
 import html
 import re
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Pages show times in the reader's zone."""
 
-from __future__ import annotations
-
 import re
 from contextvars import copy_context
 

@@ -1,7 +1,5 @@
 """The log of a job on its page."""
 
-from __future__ import annotations
-
 import pytest
 from playwright.sync_api import expect
 

@@ -1,7 +1,5 @@
 """Signing in and out, and what a session permits."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The pages across jobs: usage and curves."""
 
-from __future__ import annotations
-
 import html
 import re
 import shutil

@@ -1,7 +1,5 @@
 """One fact has one figure in pages, commands, REST and Prometheus. The expected figures are counted by hand."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import replace
 

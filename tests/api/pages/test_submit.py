@@ -1,7 +1,5 @@
 """The form that submits and retries jobs."""
 
-from __future__ import annotations
-
 import hashlib
 import html
 import re

@@ -4,8 +4,6 @@ Every call is generated from the document, valid and invalid ones, to a server w
 with the token and without. A simulated cluster stands behind these servers, so nothing is a reason for 503.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """/docs needs no token and no other host, and has the calls of the guide."""
 
-from __future__ import annotations
-
 import re
 
 import httpx

@@ -1,7 +1,5 @@
 """Every view of a job shows its protection."""
 
-from __future__ import annotations
-
 from keepstep.client import Client
 from keepstep.protocol.report import ProtectionLevel, ProtectionReport
 from orchestrator.jobs.model.states import JobState

@@ -1,15 +1,12 @@
 """The answers of the REST API, and what OpenAPI says about them."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from enum import Enum
 from types import UnionType
-from typing import Any, Literal, Union, get_args, get_origin, get_type_hints
+from typing import Any, Literal, Union, get_args, get_origin, get_type_hints, is_typeddict
 
 import pytest
 from pydantic import TypeAdapter
-from typing_extensions import is_typeddict
 
 from api.rest import serializers
 from api.rest.serializers import MAX_HISTORY_EVENTS, copy_fields

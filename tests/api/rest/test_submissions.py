@@ -1,7 +1,5 @@
 """A job as one form with spec and code, or as YAML. A refused one leaves nothing behind."""
 
-from __future__ import annotations
-
 import gzip
 import json
 import subprocess

@@ -1,7 +1,5 @@
 """Warnings about a wrong resume stay visible in every view of a job."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """Users of a running server, each with an HTTP client."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import ExitStack
 

@@ -1,7 +1,5 @@
 """Every route checks the token before it looks at anything else."""
 
-from __future__ import annotations
-
 import json
 import time
 from collections import Counter

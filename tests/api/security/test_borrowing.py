@@ -1,7 +1,5 @@
 """A new job that waits beside idle quota gets a command that starts it."""
 
-from __future__ import annotations
-
 import re
 from typing import Any
 

@@ -1,7 +1,5 @@
 """What ends with a token or a user, and what stays."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """A job can write anything into its folder. The server must not hang there, or read, keep or delete files outside that folder."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -1,7 +1,5 @@
 """What an admin hears about jobs that are not kept apart, and what the storage shows to the Unix users of projects."""
 
-from __future__ import annotations
-
 import os
 import tempfile
 from pathlib import Path

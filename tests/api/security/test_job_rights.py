@@ -1,7 +1,5 @@
 """A root server has no more rights in a job's folder than the job's project, whatever the job links, mounts or renames."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

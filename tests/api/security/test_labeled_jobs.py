@@ -1,7 +1,5 @@
 """A request for all jobs with a label reaches one project, and only with the right to act there."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.api.security.conftest import Team

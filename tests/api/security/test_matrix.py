@@ -1,7 +1,5 @@
 """Every role against every route, of the API and of the pages. The expected answers are written here, apart from the server's table."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """The principal on its way from the login to the use cases."""
 
-from __future__ import annotations
-
 from importlib.resources import files
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The defaults and secrets of a project, over HTTP and the command line."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

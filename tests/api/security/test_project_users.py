@@ -1,7 +1,5 @@
 """Which Unix user the server chooses for a job."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """What a user of one project can learn about, or take from, another one."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 from pathlib import Path

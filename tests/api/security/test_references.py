@@ -1,7 +1,5 @@
 """Data that a job needs is not deleted, expired, unpinned or damaged. Names stay inside their project."""
 
-from __future__ import annotations
-
 import os
 import time
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """OpenID Connect against a real local provider."""
 
-from __future__ import annotations
-
 import socket
 import ssl
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """What receivers, local clients and strangers cannot make the server do or say."""
 
-from __future__ import annotations
-
 import httpx
 import pytest
 

@@ -1,7 +1,5 @@
 """Notifications reach real receivers: webhooks that verify signatures, a mail server and a chat. URLs stay secret."""
 
-from __future__ import annotations
-
 import email
 import email.policy
 import io

@@ -1,7 +1,5 @@
 """One user cannot fill the server's connections, queue or storage."""
 
-from __future__ import annotations
-
 import socket
 import time
 from collections.abc import Iterator
@@ -48,7 +46,7 @@ class HeldConnections:
         try:
             client = self.send(f"GET {path} HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer {token}\r\nAccept: text/event-stream\r\n\r\n")
             return int(client.recv(12)[-3:])
-        except (ConnectionError, ValueError):
+        except ConnectionError, ValueError:
             return None
 
     def follow(self, token: str) -> int | None:

@@ -1,7 +1,5 @@
 """Tokens, the commands for people, and the audit log."""
 
-from __future__ import annotations
-
 import csv
 import json
 import stat

@@ -1,7 +1,5 @@
 """Another process holds the whole SQLite file: a backup, a shell that was left open."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import time

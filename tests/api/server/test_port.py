@@ -1,7 +1,5 @@
 """The server reserves its port early, but listens only once its cluster has started."""
 
-from __future__ import annotations
-
 import os
 import secrets
 import socket

@@ -1,7 +1,5 @@
 """The nginx configuration of the documentation in front of a server, with nothing changed but ports and files."""
 
-from __future__ import annotations
-
 import re
 import ssl
 from collections.abc import Iterator

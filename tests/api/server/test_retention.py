@@ -1,7 +1,5 @@
 """Retention deletes old jobs and unused bundles. It keeps those that are pinned, recent, referenced or in use."""
 
-from __future__ import annotations
-
 import os
 import threading
 import time

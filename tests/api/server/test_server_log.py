@@ -1,7 +1,5 @@
 """The server's log: JSON lines that say which job they are about."""
 
-from __future__ import annotations
-
 import json
 import logging
 

@@ -1,7 +1,5 @@
 """The server speaks TLS with the configured certificate."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """`keepstep down` ends a cluster, but keeps the outcomes of runs and leaves jobs in other clusters alone."""
 
-from __future__ import annotations
-
 import signal
 from pathlib import Path
 

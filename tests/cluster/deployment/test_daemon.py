@@ -1,7 +1,5 @@
 """The embedded Ray cluster: it is found again, runs beside others, and leaves no trace."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """A cluster with a job moves its storage and opens to a second machine. Then its first machine loses power, and it is taken down."""
 
-from __future__ import annotations
-
 import json
 import secrets
 import ssl

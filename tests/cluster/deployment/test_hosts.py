@@ -3,8 +3,6 @@
 No second copy of a rank ever runs beside the first, and no state says that ranks have ended while they train.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """`keepstep up --host` and `keepstep join` with real Ray. The second machine is a network namespace behind a virtual cable."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

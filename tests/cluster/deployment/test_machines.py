@@ -1,7 +1,5 @@
 """`keepstep head` and `keepstep worker` as a supervisor sees them: one process that stands for the whole machine."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """Three machines become a cluster with only the README's commands. Each can reboot while a job trains across all of them."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

@@ -1,7 +1,5 @@
 """Two full machines with default settings heal themselves: the shipped script reboots the one whose GPU has failed."""
 
-from __future__ import annotations
-
 import re
 import shlex
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Jobs in a real Slurm allocation: `deploy/slurm/keepstep.sbatch` on machines made of namespaces."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """`keepstep up` and `keepstep down` as a user types them, with the real embedded Ray."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """The demo proves exactness only if it fails when the proof does."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 from dataclasses import replace

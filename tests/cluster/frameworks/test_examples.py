@@ -1,7 +1,5 @@
 """The examples get no alarm, rollback or move. ``test_fine_tuning.py`` runs the one that needs a download."""
 
-from __future__ import annotations
-
 import pytest
 import yaml
 

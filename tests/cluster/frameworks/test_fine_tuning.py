@@ -1,7 +1,5 @@
 """The tutorial on fine-tuning: from a machine that has only the light package, with a real model, a real S3 server and a lost node."""
 
-from __future__ import annotations
-
 import importlib.util
 import os
 import subprocess

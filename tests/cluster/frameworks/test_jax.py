@@ -1,7 +1,5 @@
 """JAX jobs on real nodes: kills, blame, stops, and scripts that know nothing of KeepStep."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import Any

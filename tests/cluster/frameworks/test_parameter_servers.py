@@ -1,7 +1,5 @@
 """The example with parameter servers, under real faults. Ranks: chief and a worker on one node, a worker and the ps on another."""
 
-from __future__ import annotations
-
 import re
 from typing import Any
 

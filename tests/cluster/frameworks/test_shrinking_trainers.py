@@ -1,7 +1,5 @@
 """Jobs of the Hugging Face Trainer and Lightning lose a node while none is free, and get one back."""
 
-from __future__ import annotations
-
 from itertools import chain, groupby
 
 import pytest

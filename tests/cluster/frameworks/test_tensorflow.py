@@ -1,7 +1,5 @@
 """TensorFlow jobs on a real cluster: kills, blame, stops, and scripts without KeepStep in them."""
 
-from __future__ import annotations
-
 import re
 import socket
 from typing import Any

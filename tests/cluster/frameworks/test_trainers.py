@@ -1,7 +1,5 @@
 """Lightning, the Hugging Face Trainer and accelerate on a real cluster."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

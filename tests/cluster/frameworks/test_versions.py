@@ -1,7 +1,5 @@
 """The version matrix: with the oldest, a middle and the newest release of each library, a killed job ends like an undisturbed one."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import subprocess

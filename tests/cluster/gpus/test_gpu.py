@@ -4,8 +4,6 @@ The examples use dropout, so this needs snapshots of device memory and of CUDA's
 The ``cpu`` cases run the same steps, to keep this test working where there is no GPU.
 """
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """`keepstep doctor --gpu` as a whole, on the simulated device."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -4,8 +4,6 @@ The shared cluster offers no GPUs, because every test that restarts a node would
 devices from SIMULATED_DEVICES. The demo's test covers GPUs that the server assigns.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """Runs every command of the REST guide with real curl, and the examples of /docs that need real ranks."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os

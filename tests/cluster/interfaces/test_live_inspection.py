@@ -1,7 +1,5 @@
 """`keepstep run`, `stacks` and `exec`, from the command line to the ranks of a real job."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

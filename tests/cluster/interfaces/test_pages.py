@@ -1,7 +1,5 @@
 """A person runs a real job in chromium. The tests find things by their words and roles, as that person does."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

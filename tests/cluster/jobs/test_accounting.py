@@ -1,7 +1,5 @@
 """The ledger of a job with an eventful life agrees with its incidents, attempts and events."""
 
-from __future__ import annotations
-
 from datetime import datetime
 
 import pytest

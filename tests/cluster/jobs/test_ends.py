@@ -1,7 +1,5 @@
 """A cancel at a bad moment leaves no process, actor, placement group or shared memory behind."""
 
-from __future__ import annotations
-
 import psutil
 import pytest
 

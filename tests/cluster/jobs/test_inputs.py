@@ -1,7 +1,5 @@
 """From the client to real ranks: a job reads an upload, a bucket and a path, and does not continue on other data."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

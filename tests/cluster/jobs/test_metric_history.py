@@ -1,7 +1,5 @@
 """A job's curves, from its ranks to REST."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.cluster.conftest import Job, Server, wait_for

@@ -1,7 +1,5 @@
 """A job's outputs, from the script to the user's folder."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

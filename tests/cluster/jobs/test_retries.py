@@ -1,7 +1,5 @@
 """From the command line to real ranks: uploads that exclude files, and jobs that continue another job with new settings."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import subprocess

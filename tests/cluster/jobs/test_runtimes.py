@@ -1,7 +1,5 @@
 """Jobs with their own Pythons and packages, side by side on real nodes."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

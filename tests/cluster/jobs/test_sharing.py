@@ -1,7 +1,5 @@
 """Two projects share four GPUs. The nodes only pretend to have them, so the jobs compute on CPUs."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator
 from typing import Any

@@ -1,7 +1,5 @@
 """``keepstep study`` with real jobs."""
 
-from __future__ import annotations
-
 import json
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """Sweeps, chains and cost limits with real ranks."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

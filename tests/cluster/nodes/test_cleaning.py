@@ -1,7 +1,5 @@
 """A cluster outlives a machine that is almost out of memory, and the removal of all that it has in /tmp and /dev/shm."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

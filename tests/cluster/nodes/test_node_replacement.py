@@ -1,7 +1,5 @@
 """Nodes die or go bad under a running job. It continues in the same attempt, from the memory of the other nodes."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.cluster.conftest import ROUND_STEPS, Server, kill, wait_for

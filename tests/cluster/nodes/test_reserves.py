@@ -1,7 +1,5 @@
 """A free node takes over with the launcher that it started as a reserve, and gives way to other jobs."""
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Two workers of one machine, in a real cluster."""
 
-from __future__ import annotations
-
 import os
 import socket
 import subprocess

@@ -1,7 +1,5 @@
 """A node on which every job dies is taken out, explained and taken back."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any

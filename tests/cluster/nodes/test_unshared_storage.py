@@ -1,7 +1,5 @@
 """A real node that lacks the storage, gets it, and loses it again. The node has its own mounts."""
 
-from __future__ import annotations
-
 import json
 import os
 import socket

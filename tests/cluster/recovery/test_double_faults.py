@@ -1,7 +1,5 @@
 """A second fault hits a recovery. The training still ends with the weights of an undisturbed one."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

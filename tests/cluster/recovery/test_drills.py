@@ -1,7 +1,5 @@
 """Drills on a real training: no step is missing afterward, and each incident names its fault."""
 
-from __future__ import annotations
-
 import signal
 
 import pytest

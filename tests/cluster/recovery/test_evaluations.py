@@ -1,7 +1,5 @@
 """Faults at any moment of a training that evaluates between its steps: every evaluation is done, with the same result as without faults."""
 
-from __future__ import annotations
-
 import random
 import time
 

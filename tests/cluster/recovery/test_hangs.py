@@ -1,7 +1,5 @@
 """Hangs on a real cluster: found in time, blamed by evidence, and the job goes on."""
 
-from __future__ import annotations
-
 import time
 
 import pytest

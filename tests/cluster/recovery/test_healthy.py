@@ -3,8 +3,6 @@
 Each kind of work lasts longer than KeepStep waits before it looks at the ranks.
 """
 
-from __future__ import annotations
-
 import re
 
 import pytest

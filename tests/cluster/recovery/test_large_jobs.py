@@ -1,7 +1,5 @@
 """Jobs with large shards lose ranks, agents, nodes and their coordinator. Their state must be that of an undisturbed run."""
 
-from __future__ import annotations
-
 import os
 import signal
 import time

@@ -1,7 +1,5 @@
 """A script that cannot resume says so beforehand, and warns after each restart."""
 
-from __future__ import annotations
-
 import os
 import signal
 

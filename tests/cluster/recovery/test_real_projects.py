@@ -1,7 +1,5 @@
 """What lies around a training in real projects: their own launchers, environments and ways to resume."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """A script without KeepStep in it goes on from its own checkpoints, whatever has stopped it."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.cluster.conftest import Job, Server, kill, wait_for

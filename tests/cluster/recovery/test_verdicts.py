@@ -1,7 +1,5 @@
 """Ranks that fail or leave in every way: the whole group ends, the true culprit is named, success needs all ranks."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.cluster.conftest import Server

@@ -1,7 +1,5 @@
 """What a running cluster has on its machine is closed to other users, though Ray opens its own folders to all."""
 
-from __future__ import annotations
-
 import json
 import os
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Jobs of projects with Unix users: they train as usual, and a hostile one gets nothing."""
 
-from __future__ import annotations
-
 import json
 import os
 import pwd

@@ -1,7 +1,5 @@
 """Every port that listens while a job of two nodes runs, and what a stranger can do there."""
 
-from __future__ import annotations
-
 import json
 import socket
 import threading

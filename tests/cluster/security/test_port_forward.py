@@ -1,7 +1,5 @@
 """`keepstep port-forward`, from the command line to a server in a real job. `test_isolation.py` checks its limits."""
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """A secret reaches the ranks. It never appears in any file, response, log or command line, during or after the run."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,8 +1,6 @@
 """The real server ends by SIGKILL before and after each of its commits and calls to Ray, in every state of jobs, and is started again: no
 job is harmed, none is there twice, none is lost, and what ended meanwhile has its true exit code and end time."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import random

@@ -1,7 +1,5 @@
 """Ray's head dies with all its state. The server survives, reports the outage, gets the cluster back, and the jobs continue."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """Two KeepStep installations on one Ray cluster: each cleans up its own groups, and neither sees or ends the other's."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Many clients submit while the server is killed."""
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 

@@ -1,8 +1,6 @@
 """The database, or the way to Ray, goes away under running jobs: they train and recover, and when it is back the record is as if it had
 never been away."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """A job of the oldest release continues in this version, and survives the restore of a backup that is older than its attempt."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """A second server on a PostgreSQL database and a Ray cluster that a first one uses."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """A job that a release has suspended continues in this version."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Which files of a working directory go into a bundle, and which folders are refused before the upload."""
 
-from __future__ import annotations
-
 import os
 import socket
 import zipfile

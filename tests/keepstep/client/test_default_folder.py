@@ -1,7 +1,5 @@
 """When a job file without `working_dir` uploads its folder."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Git chooses the files to upload, and .keepstepignore amends its choice."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from pathlib import Path

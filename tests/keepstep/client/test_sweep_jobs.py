@@ -1,7 +1,5 @@
 """The section ``sweep``, and the jobs that follow from it."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

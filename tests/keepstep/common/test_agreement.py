@@ -1,7 +1,5 @@
 """Ranks follow rank 0's decisions through a store, and ignore what others write there."""
 
-from __future__ import annotations
-
 import pytest
 
 from keepstep.common.agreement import LAG_STEPS, LocalStore, RankAgreement

@@ -1,7 +1,5 @@
 """The rule for intervals, and the measurement of a save's cost on the steps."""
 
-from __future__ import annotations
-
 import pytest
 
 from keepstep.common.save_intervals import FailureRisk, SaveCost, SnapshotInterval, choose_checkpoint_interval, choose_interval

@@ -1,7 +1,5 @@
 """What counts as a secret in a plain environment, and that a long value does not take long."""
 
-from __future__ import annotations
-
 import pytest
 
 from keepstep.common.secrets import find_secrets, has_url_secret

@@ -1,7 +1,5 @@
 """Step times on their way from the stopwatch to the status page."""
 
-from __future__ import annotations
-
 import math
 import threading
 from pathlib import Path

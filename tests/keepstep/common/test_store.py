@@ -1,7 +1,5 @@
 """The store of ranks without torch, and the ports that they listen on."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import socket

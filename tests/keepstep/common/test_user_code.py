@@ -1,7 +1,5 @@
 """Neither a script's names nor its folder decide how it resumes, and KeepStep leaves its variables alone."""
 
-from __future__ import annotations
-
 import contextlib
 import runpy
 import sys

@@ -1,7 +1,5 @@
 """Prefetchers as users write them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

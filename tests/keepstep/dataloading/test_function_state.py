@@ -1,7 +1,5 @@
 """Wherever a function keeps something between calls, its digest changes or is unknown."""
 
-from __future__ import annotations
-
 import sys
 from types import ModuleType
 

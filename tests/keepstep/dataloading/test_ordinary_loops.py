@@ -1,7 +1,5 @@
 """Loops as tutorials write them: work between epochs, and lists and arrays that change in place."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

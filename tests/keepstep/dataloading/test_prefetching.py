@@ -1,7 +1,5 @@
 """A restart after any step trains on the same batches as the undisturbed run, however they reach the loop. Or the job says otherwise."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import multiprocessing

@@ -1,7 +1,5 @@
 """The checksum that confirms a seek accepts any sample."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 

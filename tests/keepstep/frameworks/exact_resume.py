@@ -1,7 +1,5 @@
 """Compares the output of killed and resumed runs with that of an uninterrupted one."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

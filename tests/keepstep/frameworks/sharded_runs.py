@@ -1,7 +1,5 @@
 """Kills, resumes and exports the programs that build on ``programs/sharded_training.py``."""
 
-from __future__ import annotations
-
 import shutil
 import warnings
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Runs ``train_streams.py`` with restarts, and counts the samples that it reads."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from keepstep.protocol.notes import read_notes

@@ -1,7 +1,5 @@
 """Real ranks that are built to be bound by one thing get the right verdict."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A rank that lacks its GPUs never trains on the CPU, and only a failing driver counts against the node."""
 
-from __future__ import annotations
-
 import os
 from contextlib import closing
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The hooks reach every interpreter of a job, and a hook that cannot work breaks no script."""
 
-from __future__ import annotations
-
 import asyncio
 import venv
 from pathlib import Path
@@ -45,7 +43,9 @@ def run_rank(home: Path, script: str, *command: str, framework: str = "plain") -
 
 def test_an_interpreter_without_numpy_steps_down_when_it_trains_even_if_pythonpath_is_replaced(tmp_path: Path, site: Path) -> None:
     (site / "hooks.pth").write_text(PATH_LINE)
-    before, said, after = run_rank(tmp_path, TRAINS, "env", "PYTHONPATH=.", OTHER_VERSION, "../other/bin/python", "case.py").splitlines()
+    before, said, after = run_rank(
+        tmp_path, TRAINS, "env", "PYTHONPATH=.", OTHER_VERSION, f"{tmp_path}/other/bin/python", "case.py"
+    ).splitlines()
     assert (before, after) == ("imported", "trained")
     assert "Protection: none" in said
     assert "No module named numpy" in said
@@ -53,12 +53,12 @@ def test_an_interpreter_without_numpy_steps_down_when_it_trains_even_if_pythonpa
 
 @pytest.mark.usefixtures("site")
 def test_callbacks_can_be_turned_off(tmp_path: Path) -> None:
-    assert run_rank(tmp_path, TRAINS, "env", "KEEPSTEP_CALLBACKS=0", "../other/bin/python", "case.py") == "imported\ntrained\n"
+    assert run_rank(tmp_path, TRAINS, "env", "KEEPSTEP_CALLBACKS=0", f"{tmp_path}/other/bin/python", "case.py") == "imported\ntrained\n"
 
 
 @pytest.mark.usefixtures("site")
 def test_another_interpreter_needs_no_packages(tmp_path: Path) -> None:
-    assert run_rank(tmp_path, "import keepstep; print(keepstep.start().rank)", "../other/bin/python", "case.py") == "0\n"
+    assert run_rank(tmp_path, "import keepstep; print(keepstep.start().rank)", f"{tmp_path}/other/bin/python", "case.py") == "0\n"
 
 
 def test_a_script_runs_although_the_adapter_cannot_load(tmp_path: Path, site: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,7 +1,5 @@
 """JAX ranks resume bit for bit, with their shardings and without compiling again: real processes with gloo."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The script in the guide to parameter servers works as printed, without a job."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """TensorFlow on several workers, tf_keras and loss scaling. A real launcher forks the ranks."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Real ranks of a trial log their facts, and measure how long they wait for each other."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from contextlib import closing

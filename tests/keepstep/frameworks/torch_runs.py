@@ -1,7 +1,5 @@
 """Makes a ``Run`` with the PyTorch adapter in the test's own process."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from keepstep.frameworks.pytorch.adapter import TorchAdapter

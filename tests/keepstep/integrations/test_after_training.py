@@ -1,7 +1,5 @@
 """Once its trainer has finished, a script without KeepStep's calls behaves as it does alone."""
 
-from __future__ import annotations
-
 import signal
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Plain attributes: what training changed is saved, constants are not, and what cannot be saved is named."""
 
-from __future__ import annotations
-
 import copy
 import csv
 import io

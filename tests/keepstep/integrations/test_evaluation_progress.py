@@ -1,7 +1,5 @@
 """Each batch of a silent evaluation shows progress on the status page."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 from pathlib import Path
 

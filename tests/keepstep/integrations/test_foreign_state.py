@@ -1,7 +1,5 @@
 """State from ``start_from`` chooses no files, and gives only arrays and plain values."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """The callbacks of Keras, and the script's own, resume through kills and a stop."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

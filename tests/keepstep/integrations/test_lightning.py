@@ -1,7 +1,5 @@
 """Lightning's callbacks and its CSV log survive restarts. A fit without snapshots resumes from Lightning's own checkpoints."""
 
-from __future__ import annotations
-
 import shutil
 from dataclasses import dataclass
 from pathlib import Path

@@ -1,7 +1,5 @@
 """LightningCLI refuses to start where it finds a configuration file. A restart always finds one."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from types import SimpleNamespace
 from unittest.mock import Mock

@@ -1,7 +1,5 @@
 """The Trainer's log history comes back whole, and a long one adds little text to a snapshot."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

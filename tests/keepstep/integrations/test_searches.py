@@ -1,7 +1,5 @@
 """After a restart, no trial of a search gets the state of another one."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

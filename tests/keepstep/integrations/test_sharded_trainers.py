@@ -1,7 +1,5 @@
 """Sharding under Lightning, and a plain loop with accelerate. ``tests/stacks`` has the cases that need more libraries or a device."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """A trainer on fewer ranks makes the steps of the full job, or says why it cannot."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """A run of a tracker is recognized after a restart. tests/stacks has the tests with the clients."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Ordinary scripts for Lightning and the Hugging Face Trainer resume bit for bit, or say why they cannot."""
 
-from __future__ import annotations
-
 import shutil
 from dataclasses import dataclass, replace
 from pathlib import Path

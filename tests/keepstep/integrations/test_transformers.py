@@ -1,7 +1,5 @@
 """A Hugging Face Trainer without our callback resumes exactly, or steps down to its own checkpoints and says so."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

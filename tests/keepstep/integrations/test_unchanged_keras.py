@@ -1,7 +1,5 @@
 """Keras scripts without any KeepStep call get snapshots, or step down to backups. A real launcher forks them."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from pathlib import Path

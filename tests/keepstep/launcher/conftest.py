@@ -1,7 +1,5 @@
 """Launchers for the tests of ranks: one for all scripts of a file, or one with a command of its own."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from pathlib import Path
 

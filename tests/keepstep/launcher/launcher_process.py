@@ -1,10 +1,7 @@
 """A real launcher at the other end of a socket pair, and a script that does what the variable CASE says."""
 
-from __future__ import annotations
-
 import json
 import os
-import select
 import socket
 import subprocess
 import tempfile
@@ -191,12 +188,10 @@ class LauncherProcess:
 
 def wait_end(pid: int) -> bool:
     """False where the process, which need not be our child, has not ended after 10 s."""
-    try:
-        handle = os.pidfd_open(pid)
-    except ProcessLookupError:
-        return True
-    with open(handle):
-        return bool(select.select([handle], [], [], 10)[0])
+    deadline = time.monotonic() + 10
+    while is_alive(pid) and time.monotonic() < deadline:
+        time.sleep(0.01)
+    return not is_alive(pid)
 
 
 def wait_stop(pid: int) -> bool:

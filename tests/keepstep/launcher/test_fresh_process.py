@@ -1,7 +1,5 @@
 """A rank sees the same as a process started by hand, except for the few differences that the reference lists."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

@@ -1,7 +1,5 @@
 """The launcher reports on its ranks. None of its descendants outlives a kill, its socket or the launcher itself."""
 
-from __future__ import annotations
-
 import os
 import signal
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Scripts, modules and programs that end in every possible way, forked from a real launcher."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Which memory a standby process prefaults, and which it leaves alone."""
 
-from __future__ import annotations
-
 import mmap
 import os
 import resource

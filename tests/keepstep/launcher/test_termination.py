@@ -1,7 +1,5 @@
 """SIGTERM reaches the training process behind any shell, pipe or wrapper, and that process gets its grace period."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import sys

@@ -1,7 +1,5 @@
 """How a patch is checked, applied, undone and turned off."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from types import SimpleNamespace

@@ -5,8 +5,6 @@ Arguments: moments as ``batch:<step>`` (SIGKILL to itself when that step's batch
 must be as in an undisturbed run.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os

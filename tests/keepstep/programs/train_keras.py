@@ -2,8 +2,6 @@
 
 Prints ``step=N sum=X`` for each batch and at the end ``weights=<hash>``."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import signal

@@ -3,8 +3,6 @@
 ARGS: steps. Prints ``step=N weights=<hash>``.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 from typing import Any

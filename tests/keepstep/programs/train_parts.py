@@ -7,8 +7,6 @@ the loader (``batches``: under Batches, ``stateful``: torchdata's,
 ``step=N loss=X samples=[...]`` and at the end ``weights=<hash> random=<hash>``.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import random

@@ -6,8 +6,6 @@ Prints ``restored=N found=<hash>`` and, after each step, ``step=N state=<hash> s
 hash is that of gathered weights and optimizer state. ``draws`` shows what the rank's random generators give after the restore.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os

@@ -4,8 +4,6 @@ ARGS: steps; ``asks`` (the script makes its parts as of ``run.steps``) or ``forg
 and at the end ``weights=<hash>``.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import signal

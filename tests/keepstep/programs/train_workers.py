@@ -5,8 +5,6 @@ ARGS: the Keras package, ``fit`` or ``loop``, then any of ``float16``, ``legacy`
 Prints ``step=N ...`` for each step and at the end ``weights=<hash> ...``.
 """
 
-from __future__ import annotations
-
 import hashlib
 import importlib
 import os

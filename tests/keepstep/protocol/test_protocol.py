@@ -1,7 +1,5 @@
 """What one side writes, the other reads. An agent and a launcher of different versions refuse to work together, and say why."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import subprocess

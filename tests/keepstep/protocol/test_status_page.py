@@ -1,7 +1,5 @@
 """The status page: the agent reads what a rank wrote, even during a write and after the rank is gone."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import math

@@ -1,7 +1,5 @@
 """The ``Run`` object in a single process: parts, errors, the environment."""
 
-from __future__ import annotations
-
 import gc
 import json
 import math

@@ -1,7 +1,5 @@
 """A rank measures what its snapshots cost, and takes fewer if they cost more."""
 
-from __future__ import annotations
-
 import os
 import time
 from dataclasses import dataclass

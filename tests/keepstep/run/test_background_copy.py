@@ -1,7 +1,5 @@
 """A large state is copied during the next step, and a script that changes it sooner never gets a wrong snapshot."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """The hooks that protect a copy in the background do not disturb the script that runs into them."""
 
-from __future__ import annotations
-
 import signal
 import sys
 import weakref

@@ -1,7 +1,5 @@
 """Only a line of KeepStep that fails by itself is KeepStep's bug."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """What the end of a script saves, if its newest snapshot is older than its last step."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Whatever a script changes between two steps, the next snapshot equals a fresh ``state_dict``."""
 
-from __future__ import annotations
-
 import random
 import threading
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The probe measures real nodes, and studies read its line and the facts of a trial from any log."""
 
-from __future__ import annotations
-
 import json
 import os
 from dataclasses import fields

@@ -1,7 +1,5 @@
 """The digests with which replicas are compared."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

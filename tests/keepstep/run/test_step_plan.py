@@ -1,7 +1,5 @@
 """What a rank does after a step."""
 
-from __future__ import annotations
-
 import pytest
 
 from keepstep.run.step_plan import Save, SnapshotStatus, StepPlan, StepRequests, plan_step

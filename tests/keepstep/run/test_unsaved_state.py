@@ -1,7 +1,5 @@
 """Warnings name forgotten objects and best scores. A restart of each script confirms the verdict."""
 
-from __future__ import annotations
-
 import re
 import runpy
 import textwrap

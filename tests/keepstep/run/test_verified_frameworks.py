@@ -1,7 +1,5 @@
 """Sharded ranks repeat their last step, and find the same result. Injected faults change it."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

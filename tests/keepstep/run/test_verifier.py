@@ -1,7 +1,5 @@
 """A rank records the step after each snapshot, compares its repetition, and says why if it cannot."""
 
-from __future__ import annotations
-
 import json
 import threading
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A real S3 server on this machine."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import httpx

@@ -1,7 +1,5 @@
 """Hypothesis strategies for trees of state, and a strict comparison of such trees."""
 
-from __future__ import annotations
-
 import math
 from collections import OrderedDict
 from typing import Any
@@ -17,7 +15,7 @@ def trees_identical(a: Any, b: Any) -> bool:
     if isinstance(a, dict):
         return list(a) == list(b) and [type(k) for k in a] == [type(k) for k in b] and all(trees_identical(a[k], b[k]) for k in a)
     if isinstance(a, list | tuple):
-        return len(a) == len(b) and all(map(trees_identical, a, b))
+        return len(a) == len(b) and all(map(trees_identical, a, b, strict=True))
     if isinstance(a, torch.Tensor):
         return a.dtype == b.dtype and a.shape == b.shape and same_bytes(a, b)
     if isinstance(a, np.ndarray | np.generic):

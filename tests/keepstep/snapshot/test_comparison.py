@@ -1,7 +1,5 @@
 """Which differences between two runs of a step count as rounding, and which as a fault."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

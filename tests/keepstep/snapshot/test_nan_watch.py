@@ -1,7 +1,5 @@
 """Which samples prove that NaN has ruined the weights."""
 
-from __future__ import annotations
-
 from math import inf, nan
 
 import numpy as np

@@ -1,7 +1,5 @@
 """In a resize, a new rank reads a few descriptions, yet finds every shard, and every difference between the old ranks."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Snapshots in shared memory: what survives a crash, which damage is detected, and which slot is reused."""
 
-from __future__ import annotations
-
 import os
 import signal
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Adapting saved state to a rank of another group: each value is copied, assembled, derived, or refused by its path."""
 
-from __future__ import annotations
-
 import random
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Deques and growing lists as parts."""
 
-from __future__ import annotations
-
 from collections import deque
 from pathlib import Path
 from typing import Any, NamedTuple

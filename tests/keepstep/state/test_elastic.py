@@ -1,7 +1,5 @@
 """Sharded state is restored bit for bit, on the same or a different number of ranks."""
 
-from __future__ import annotations
-
 import json
 from contextlib import closing
 from pathlib import Path

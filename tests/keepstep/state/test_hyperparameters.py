@@ -1,7 +1,5 @@
 """An optimizer's setting that the user changed wins, and the rate keeps its schedule. All others stay, bit for bit."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from contextlib import closing

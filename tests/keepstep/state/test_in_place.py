@@ -1,7 +1,5 @@
 """A restore fills the arrays that the script has built, unless training has replaced them."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A restore copies each saved byte once, and no object of the script can keep a view of a snapshot."""
 
-from __future__ import annotations
-
 import gc
 import os
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Any layout of shards can be cut into any other, every element once."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 from hypothesis import given, settings

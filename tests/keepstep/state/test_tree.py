@@ -1,7 +1,5 @@
 """A state becomes a skeleton and arrays and comes back the same in every bit and type."""
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import dataclass
 from typing import Any

@@ -1,7 +1,5 @@
 """Runs a study on trials with given figures. The server's own spec checks each trial's."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any

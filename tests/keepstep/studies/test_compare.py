@@ -1,7 +1,5 @@
 """What the study compare concludes. Unless a case changes it, a job has 10,001 steps of 1 s, starts in 10 s, and pays 0.01 per second."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A report as one HTML page."""
 
-from __future__ import annotations
-
 import re
 from typing import Any
 

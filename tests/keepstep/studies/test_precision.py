@@ -1,7 +1,5 @@
 """Mixed precision resumes exactly, a trial can turn it off, and two curves get the right verdict."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

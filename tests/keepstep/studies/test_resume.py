@@ -1,7 +1,5 @@
 """What the study resume concludes from its rehearsal."""
 
-from __future__ import annotations
-
 import pytest
 
 from keepstep.protocol.reasons import EventReason

@@ -1,7 +1,5 @@
 """What the studies scaling and preflight conclude from given trials. A node or GPU costs 0.01 per second, and starts in 10 s."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """How much shared memory is left."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

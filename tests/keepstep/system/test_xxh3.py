@@ -1,7 +1,5 @@
 """An interpreter without the package xxhash gets the same checksums."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

@@ -5,8 +5,8 @@ ENTRYPOINT ["/catatonit", "-P"]
 
 FROM scratch AS python
 COPY --from=debian . /
-ENV PATH=/usr/local/bin:/usr/sbin:/usr/bin LANG=C.UTF-8
-RUN python3 -m venv /usr/local
+COPY --from=interpreter . /usr/local
+ENV PATH=/usr/local/bin:/usr/sbin:/usr/bin LANG=C.UTF-8 SSL_CERT_FILE=/etc/ssl/certs/ca-certificates.crt
 
 FROM python AS postgres
 RUN useradd --system --user-group --uid 999 postgres && apt-get update && apt-get install -y --no-install-recommends postgresql

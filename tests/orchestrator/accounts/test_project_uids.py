@@ -1,7 +1,5 @@
 """A uid belongs to one project, for good."""
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor
 
 from orchestrator.jobs.store.sql_store import SqlStore

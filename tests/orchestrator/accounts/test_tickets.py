@@ -1,7 +1,5 @@
 """A ticket works once on all servers together."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 

@@ -1,7 +1,5 @@
 """Both databases count a user's jobs correctly, also for concurrent requests."""
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from threading import Barrier

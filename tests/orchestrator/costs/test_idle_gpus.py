@@ -1,7 +1,5 @@
 """Idle GPUs, from the reconciler's view of the nodes to the report."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """From timesheets to money: through the plan, into both databases, and back."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

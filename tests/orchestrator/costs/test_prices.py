@@ -1,7 +1,5 @@
 """Which price applies, and how the table is read."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """A placed job whose reports fill the ledger of a real store."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from orchestrator.costs.model import HOUR

@@ -1,7 +1,5 @@
 """A real PostgreSQL server for tests."""
 
-from __future__ import annotations
-
 import shutil
 import signal
 import tempfile

@@ -1,7 +1,5 @@
 """One server uses a database, and a stale server writes nothing. Runs on both databases."""
 
-from __future__ import annotations
-
 import threading
 import time
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Many at once, a lock that is held, a writer that is killed, a database that goes away and comes back."""
 
-from __future__ import annotations
-
 import signal
 import sqlite3
 import subprocess

@@ -1,7 +1,5 @@
 """The migrations create exactly the tables that the code expects, run once, and refuse a newer database."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor

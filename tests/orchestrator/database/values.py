@@ -1,7 +1,5 @@
 """Jobs and what happens to them, with every field set to something that is not its default."""
 
-from __future__ import annotations
-
 from dataclasses import asdict, replace
 from typing import Any
 

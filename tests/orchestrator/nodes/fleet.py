@@ -1,7 +1,5 @@
 """Nodes whose records go through the pure rules, pass by pass."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Any

@@ -1,7 +1,5 @@
 """A fleet whose machines can repair themselves."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from orchestrator.jobs.model.entities import ClusterView

@@ -1,7 +1,5 @@
 """Who cordons and uncordons a node, and what the operator sees meanwhile."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

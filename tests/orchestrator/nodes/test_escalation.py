@@ -1,7 +1,5 @@
 """A node that needs a person causes exactly one notification."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from orchestrator.nodes.model.node import NodeState

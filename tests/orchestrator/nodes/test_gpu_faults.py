@@ -1,7 +1,5 @@
 """What running jobs learn about the fault of their node, and when that node returns."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from orchestrator.jobs.model.entities import ClusterView

@@ -1,7 +1,5 @@
 """The GPU history in both databases: absurd readings, and owners that are deleted."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

@@ -1,7 +1,5 @@
 """Whose GPU it is, and what its history keeps."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from itertools import pairwise
 

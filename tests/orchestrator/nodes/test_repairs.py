@@ -1,7 +1,5 @@
 """A node runs its repair command once nothing can be lost, and asks for a person if that does not help."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A node that lacks the storage gets no job and no blame. The checks are real; each node sees the storage at a path of its own."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A node that stops after SIGTERM gets no jobs meanwhile, and no blame afterwards."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """Node rules over both databases: servers that die or lose the lease, and people who get in between."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Mapping, Sequence
 from concurrent.futures import Future

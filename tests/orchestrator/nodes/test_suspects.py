@@ -1,7 +1,5 @@
 """Which failures count against a node, and when they cordon it."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

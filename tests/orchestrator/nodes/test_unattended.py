@@ -1,7 +1,5 @@
 """Without a person, a cluster gets its nodes back, and one job cannot take them away."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """A machine whose workers come and go, and the processes that are no nodes."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """What is reported, to whom, and when a pause counts as long."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import replace
 from pathlib import Path

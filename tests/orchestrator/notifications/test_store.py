@@ -1,7 +1,5 @@
 """Notifications and their targets in both databases."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 

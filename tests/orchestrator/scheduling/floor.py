@@ -1,7 +1,5 @@
 """Nodes of 8 GPUs, with short ways to write the jobs on them and the scheduler's decision."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

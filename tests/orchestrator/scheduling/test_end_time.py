@@ -1,7 +1,5 @@
 """When jobs will end, and when KeepStep gives no number."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """GPU types, node labels and same_label: who starts where, when, and why the others wait."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Gang placement: who starts where, and why the others wait."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

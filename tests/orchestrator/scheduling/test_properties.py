@@ -1,7 +1,5 @@
 """Random clusters, projects and jobs in a replay: preemptions end, no job starves, and quotas and limits hold."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from dataclasses import replace

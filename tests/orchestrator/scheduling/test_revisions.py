@@ -1,7 +1,5 @@
 """A changed restart policy reaches a running group, whatever that is doing."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

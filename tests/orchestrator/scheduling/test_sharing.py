@@ -1,7 +1,5 @@
 """Backfill, preemption and quotas as tables: who starts, who makes room, and how."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """What needs a person, and what was handled."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

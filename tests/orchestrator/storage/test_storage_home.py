@@ -1,7 +1,5 @@
 """A server refuses to use other storage than its jobs do, unless their files were moved there."""
 
-from __future__ import annotations
-
 import shutil
 from dataclasses import replace
 from functools import partial

@@ -36,7 +36,8 @@ parts.pop(habit.removeprefix("forgets_"), None)
 run.restore(**parts)
 if habit == "resets_rate":
     optimizer.param_groups[0]["lr"] = 0.01
-batches = data.loader(make_samples(), num_workers=2 if habit == "loader_workers" else 0).forever()
+workers = {"num_workers": 2, "multiprocessing_context": "fork"} if habit == "loader_workers" else {}  # others would run this file again
+batches = data.loader(make_samples(), **workers).forever()
 if habit == "prefetch_thread":
     batches = read_ahead(batches)
 if habit == "prefetch":

@@ -1,7 +1,5 @@
 """A job pays for the time that it held nodes, despite faults of the job and the server."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

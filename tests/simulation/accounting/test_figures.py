@@ -1,7 +1,5 @@
 """Incidents and warnings say what really happened."""
 
-from __future__ import annotations
-
 import pytest
 
 from orchestrator.jobs.model.states import JobState

@@ -1,7 +1,5 @@
 """A flipped bit is repaired once, whatever else fails meanwhile, and never reaches a checkpoint."""
 
-from __future__ import annotations
-
 import pytest
 
 from orchestrator.jobs.model.states import JobState

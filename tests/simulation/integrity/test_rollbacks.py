@@ -1,7 +1,5 @@
 """No fault in the middle of a rollback brings the NaN back."""
 
-from __future__ import annotations
-
 import pytest
 
 from orchestrator.jobs.model.states import JobState

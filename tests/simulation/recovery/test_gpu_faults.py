@@ -1,7 +1,5 @@
 """A fault of a GPU or of its network takes the shortest path back to training."""
 
-from __future__ import annotations
-
 import signal
 
 import pytest

@@ -1,7 +1,5 @@
 """One fault is recovered from memory. Several at once cost at most the steps since the checkpoint."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.simulation.driver import Run

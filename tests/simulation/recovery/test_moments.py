@@ -3,8 +3,6 @@
 A moment is a decision that changes the group's phase or message, or gives a new kind of order. So a new state needs no entry here.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import cache

@@ -1,7 +1,5 @@
 """Failures that repeat, through coordinator and server: when a job trains on, waits, or ends."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.simulation.driver import Run

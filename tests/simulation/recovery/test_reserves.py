@@ -1,7 +1,5 @@
 """A free node gets ready for a running job, and neither that job nor any other pays for it."""
 
-from __future__ import annotations
-
 import math
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Storage that needs 1,000 s for a checkpoint is slow, not broken."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

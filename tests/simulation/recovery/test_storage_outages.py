@@ -1,7 +1,5 @@
 """An outage of the storage that outlasts every deadline of the server and the coordinator."""
 
-from __future__ import annotations
-
 import pytest
 
 from orchestrator.jobs.model.states import JobState

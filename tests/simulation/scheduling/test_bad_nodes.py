@@ -1,7 +1,5 @@
 """Server and coordinator together move a job off a node that is slow or keeps failing."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.simulation.driver import Run

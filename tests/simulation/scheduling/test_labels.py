@@ -1,7 +1,5 @@
 """GPU types and same_label hold while a running job changes its nodes. ``check_labels`` watches each turn."""
 
-from __future__ import annotations
-
 import logging
 from typing import Any
 

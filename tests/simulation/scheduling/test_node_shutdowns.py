@@ -1,7 +1,5 @@
 """Nodes get SIGTERM, and go down as soon as no group needs them. That costs no step and no restart budget."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.simulation.driver import Run

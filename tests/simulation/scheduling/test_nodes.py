@@ -1,7 +1,5 @@
 """Server and coordinators together replace nodes: who gets a free node, and what it costs."""
 
-from __future__ import annotations
-
 import pytest
 
 from orchestrator.jobs.model.states import JobState

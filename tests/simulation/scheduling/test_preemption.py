@@ -1,7 +1,5 @@
 """Server and coordinators together make room: no step is lost, whatever dies in between."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Real ranks outlive a cleaning of /dev/shm and /tmp, an agent that Ray kills for memory, and many restarts."""
 
-from __future__ import annotations
-
 import asyncio
 import fcntl
 import os

@@ -1,7 +1,5 @@
 """A closed agent leaves nothing behind, even if more orders arrive."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

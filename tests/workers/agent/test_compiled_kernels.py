@@ -1,7 +1,5 @@
 """The cache of torch.compile follows a job to a new node."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import zipfile

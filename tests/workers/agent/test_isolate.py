@@ -1,7 +1,5 @@
 """Becoming a project's user on a node where another user has taken the names of its folders, or where the storage is down."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

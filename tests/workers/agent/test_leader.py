@@ -1,7 +1,5 @@
 """When an agent without a leader ends itself."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 

@@ -1,7 +1,5 @@
 """The probes of the link between neighbors."""
 
-from __future__ import annotations
-
 import itertools
 import math
 import socket

@@ -1,7 +1,5 @@
 """A job replaces a file that its agent reads: with a link to the agent's TLS key, or with a pipe."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterator
 from pathlib import Path

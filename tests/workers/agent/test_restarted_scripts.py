@@ -1,7 +1,5 @@
 """Real groups restart scripts that save their own files, and that are killed in the middle of a save."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import zipfile

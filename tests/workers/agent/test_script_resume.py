@@ -1,7 +1,5 @@
 """``restart.resume`` starts a script from its newest checkpoint."""
 
-from __future__ import annotations
-
 import io
 import os
 import zipfile

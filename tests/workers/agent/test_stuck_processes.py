@@ -1,7 +1,5 @@
 """A node on which a rank survives SIGKILL."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import psutil

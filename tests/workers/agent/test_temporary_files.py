@@ -1,7 +1,5 @@
 """Ranks keep temporary files in their group's folder on each node. The folder is removed with the group, however the ranks ended."""
 
-from __future__ import annotations
-
 import os
 import signal
 import stat
@@ -13,9 +11,10 @@ from tests.workers.local_agents import LocalAgents, led, local_spec
 
 PRINTS_MANAGER_SOCKET = """
 import multiprocessing, time
-shared = multiprocessing.Manager().dict()  # served at a socket in a temporary folder
-print(shared._token.address, flush=True)
-time.sleep(600)
+if __name__ == "__main__":
+    shared = multiprocessing.Manager().dict()  # served at a socket in a temporary folder
+    print(shared._token.address, flush=True)
+    time.sleep(600)
 """
 PRINTS_TEMP_FOLDER = "import tempfile\nprint(tempfile.mkdtemp(), flush=True)\n"
 

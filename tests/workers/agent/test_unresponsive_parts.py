@@ -1,7 +1,5 @@
 """Parts that hang or send unreadable data never block a group forever."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -1,7 +1,5 @@
 """Which step is written to storage, and which of the checkpoints found there count."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

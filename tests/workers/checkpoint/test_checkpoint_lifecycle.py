@@ -1,7 +1,5 @@
 """Checkpoints of real ranks and agents: commit, read-back and retention, and storage that fails, hangs or is taken over."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

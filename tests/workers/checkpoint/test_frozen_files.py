@@ -1,7 +1,5 @@
 """A job stores frozen arrays once. Every checkpoint stays complete, and damage to the shared file is found and repaired."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import tarfile

@@ -1,7 +1,5 @@
 """Which arrays of a checkpoint count as NaN."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

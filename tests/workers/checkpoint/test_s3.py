@@ -1,7 +1,5 @@
 """Checkpoints in an object store: a real S3 server on this machine, reached as a user's would be."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Checkpoints in storage are atomic. Every kind of damage is detected."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import multiprocessing

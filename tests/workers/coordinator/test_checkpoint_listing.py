@@ -1,7 +1,5 @@
 """Checkpoint listings when storage responds late or never."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from pathlib import Path

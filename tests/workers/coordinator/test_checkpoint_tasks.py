@@ -1,7 +1,5 @@
 """Checkpoint tasks when storage fails, hangs or responds late, and when generations or coordinators end meanwhile."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import threading

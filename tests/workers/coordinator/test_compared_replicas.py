@@ -1,7 +1,5 @@
 """A real coordinator, agents and DDP ranks find replicas that differ."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from pathlib import Path

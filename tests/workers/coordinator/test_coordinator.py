@@ -1,7 +1,5 @@
 """Coordinators that replace earlier ones, must end while they look for their agents, or get calls from a former leader."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -1,7 +1,5 @@
 """Real ranks whose weights go wrong. As in a pipeline, only the last one reports the loss."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Real PyTorch trainings get no alarm, even if their gradients overflow."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from itertools import pairwise

@@ -1,7 +1,5 @@
 """A coordinator of many nodes: what it sends, and what it saves for its successor."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from dataclasses import replace

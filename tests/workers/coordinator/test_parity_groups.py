@@ -1,7 +1,5 @@
 """Which nodes protect each other."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from itertools import combinations_with_replacement
 

@@ -1,7 +1,5 @@
 """Levels of protection and KeepStep's own crashes, with real ranks, agents and coordinators."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Each node reads back its own files, and a checkpoint counts as verified only if every file was read."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A new job that may not write its storage fails before it trains, with a real coordinator and agent."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """A coordinator with real agents neither waits for a reserve nor blames the job for it."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Concurrent trainers, with real ranks, agents and coordinators."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Real coordinators, agents and ranks, whose storage gives errors or is not mounted."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """A real coordinator, agents and ranks repeat a step after a kill or a lost node."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

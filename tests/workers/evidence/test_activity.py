@@ -1,7 +1,5 @@
 """When real ranks make no step, do the kernel and their stacks prove a hang?"""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

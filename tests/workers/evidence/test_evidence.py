@@ -1,7 +1,5 @@
 """Evidence from real ranks, and the verdict that it leads to: OOM kills, full disks, stack dumps and silence."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

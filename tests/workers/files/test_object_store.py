@@ -1,7 +1,5 @@
 """With a real S3 server and no shared disk, logs are kept, and a script's files follow the job to other nodes."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

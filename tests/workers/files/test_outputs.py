@@ -1,7 +1,5 @@
 """A group succeeds only with its outputs in storage, whatever dies while they are stored."""
 
-from __future__ import annotations
-
 import json
 import os
 import zipfile

@@ -1,7 +1,5 @@
 """A stand-in for the metadata services of AWS, Google and Azure."""
 
-from __future__ import annotations
-
 import json
 import threading
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The checks that `keepstep join` and `keepstep doctor` share."""
 
-from __future__ import annotations
-
 import shutil
 from functools import partial
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The probe for AMD's GPUs reads the driver's files, and the shipped rules understand it."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

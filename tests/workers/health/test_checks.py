@@ -1,7 +1,5 @@
 """Active checks pass on a healthy machine, notice one flipped bit, and blame the right node of a pair."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from contextlib import closing
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Rule overrides and device files: what they change, how mistakes are named, and that the guide is true."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import fields, replace
 from pathlib import Path

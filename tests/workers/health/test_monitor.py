@@ -1,7 +1,5 @@
 """A whole monitor with its child processes, without Ray. Every shipped recording plays through it."""
 
-from __future__ import annotations
-
 import itertools
 import subprocess
 import sys

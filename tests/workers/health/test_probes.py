@@ -1,7 +1,5 @@
 """What probes read from NVML, /proc, /sys, file systems and the kernel log."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import subprocess

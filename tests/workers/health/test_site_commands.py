@@ -1,7 +1,5 @@
 """A node's own check and repair command, run by a real monitor."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import time

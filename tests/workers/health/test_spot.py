@@ -1,7 +1,5 @@
 """Spot notices, from a stand-in for the metadata services that insists on each cloud's headers."""
 
-from __future__ import annotations
-
 import time
 from contextlib import closing
 from dataclasses import replace

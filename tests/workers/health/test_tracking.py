@@ -1,7 +1,5 @@
 """When conditions begin and end, with the shipped rules."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

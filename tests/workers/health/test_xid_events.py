@@ -1,7 +1,5 @@
 """A whole monitor in something like a pod: it has NVIDIA's driver, but no /dev/kmsg."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

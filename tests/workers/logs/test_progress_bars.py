@@ -1,7 +1,5 @@
 """Output that overwrites itself, as a terminal shows it."""
 
-from __future__ import annotations
-
 import pytest
 
 from workers.logs.parsing import render_line

@@ -1,7 +1,5 @@
 """Logs of ranks: every byte in its order, the tail for verdicts, two parts at most, and a disk that cannot take them."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

@@ -1,7 +1,5 @@
 """Secret values never leak, however the output is chunked. All other output passes without delay."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import json

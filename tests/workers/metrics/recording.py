@@ -1,7 +1,5 @@
 """A rank that reports metrics, and the agent that records them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Metrics on their way from a rank's buffer through the agent's recorder into storage, and back."""
 
-from __future__ import annotations
-
 import io
 import math
 import os

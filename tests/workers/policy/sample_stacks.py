@@ -1,7 +1,5 @@
 """Stacks of ranks that wait or hang."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Which bucket each second of an attempt falls into. Times count from the coordinator's start."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """How failures shorten the automatic intervals."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

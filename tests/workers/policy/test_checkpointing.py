@@ -1,7 +1,5 @@
 """Each checkpoint rule: observed pins, tasks and results -> actions and events."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

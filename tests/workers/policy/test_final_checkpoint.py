@@ -1,7 +1,5 @@
 """Which step a group saves when it ends without some of its nodes or snapshots, and who writes which share."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Each rule on the way to a launch: agent reports -> next state, actions and reason."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Which steps parity brings back, and from which nodes."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

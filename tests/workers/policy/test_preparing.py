@@ -1,7 +1,5 @@
 """While nodes prepare, the group says so, books the time apart, and gives them more of it."""
 
-from __future__ import annotations
-
 from orchestrator.nodes.rules.suspects import gives_strike
 from tests.workers.make import NOW, observe, spec, status
 from workers.contract.group_spec import RuntimeSpec

@@ -1,7 +1,5 @@
 """Which snapshots two nodes hold in memory, and which step they can assemble together."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Retention always leaves a way back."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

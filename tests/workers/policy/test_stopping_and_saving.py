@@ -1,7 +1,5 @@
 """Each rule from stopping the ranks to the end of the group: observation -> next state, actions and reason."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Endings and metrics: what counts as success, unsaved steps after a grace period, non-finite metrics, and relaunch events."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

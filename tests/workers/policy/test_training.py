@@ -1,7 +1,5 @@
 """Each rule while a group trains: rank and agent reports -> next state, actions and reason."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Nodes that cannot get ready. A fault in the code ends the job. A fault of a node or of storage ends only this placement."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from pathlib import Path

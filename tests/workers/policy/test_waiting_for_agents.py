@@ -1,7 +1,5 @@
 """A group waits while its agents stop ranks, copy files and store outputs, but not forever."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """Podman with a private store, images made of this machine's files, and a registry."""
 
-from __future__ import annotations
-
 import io
 import json
 import os

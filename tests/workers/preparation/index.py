@@ -1,7 +1,5 @@
 """A package index with tiny wheels, on a real port."""
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import io

@@ -1,7 +1,5 @@
 """Nodes that prepare jobs, without agents."""
 
-from __future__ import annotations
-
 import itertools
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """The node's cache never hands out a half-made folder, and never deletes one that is in use."""
 
-from __future__ import annotations
-
 import multiprocessing
 import os
 import time

@@ -1,7 +1,5 @@
 """The rules for containers that no machine of the tests can show, and the spec's field."""
 
-from __future__ import annotations
-
 import pytest
 from pydantic import ValidationError
 

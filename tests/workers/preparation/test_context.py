@@ -1,7 +1,5 @@
 """The programs that a preparation runs."""
 
-from __future__ import annotations
-
 import select
 import time
 from pathlib import Path

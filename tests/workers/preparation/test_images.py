@@ -1,7 +1,5 @@
 """Real engines run jobs in an image that has nothing of KeepStep."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """A runtime keeps the frameworks of the environment that it builds on, and can build source packages there."""
 
-from __future__ import annotations
-
 import io
 import subprocess
 import sys

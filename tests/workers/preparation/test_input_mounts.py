@@ -1,7 +1,5 @@
 """An input appears at its own path in a container only if no other user can put a link there."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

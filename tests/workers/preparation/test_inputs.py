@@ -1,7 +1,5 @@
 """Nodes get inputs from real folders and a real S3 server. Each test is a way in which a job could train on the wrong data."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

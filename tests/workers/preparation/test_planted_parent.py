@@ -1,7 +1,5 @@
 """Where all users can write, another one can create the folder of a job that has not started. Its retry must take nothing from there."""
 
-from __future__ import annotations
-
 import json
 import os
 from pathlib import Path

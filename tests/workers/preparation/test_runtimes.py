@@ -1,7 +1,5 @@
 """Real uv builds runtimes from a real index. Each test is a way in which other systems run a job with the wrong packages."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The working directory: it appears whole or not at all, once, and keeps what scripts write into it."""
 
-from __future__ import annotations
-
 import os
 import stat
 import zipfile

@@ -1,7 +1,5 @@
 """Real ports on loopback, each with its own event loop, as in an agent, and damage to the files that they serve."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import threading

@@ -1,7 +1,5 @@
 """The fetcher takes only what is missing, uses no damaged block, and stops at once."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

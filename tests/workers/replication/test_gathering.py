@@ -1,7 +1,5 @@
 """After a change of the active nodes, nodes get the snapshots of the old ranks from each other's memory."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A real coordinator, agents and ranks with shards of 20 MB lose nodes before any checkpoint exists."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

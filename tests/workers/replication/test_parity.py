@@ -1,7 +1,5 @@
 """Parity and rebuilds between real ports, on snapshots that real writers took."""
 
-from __future__ import annotations
-
 import contextlib
 import gc
 import shutil

@@ -1,7 +1,5 @@
 """Nodes repair each other's snapshots. The state is either identical, bit for bit, or refused."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

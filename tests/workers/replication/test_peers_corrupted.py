@@ -1,7 +1,5 @@
 """However snapshots and copies are corrupted, any state that the nodes accept as complete is correct."""
 
-from __future__ import annotations
-
 import os
 import random
 from pathlib import Path

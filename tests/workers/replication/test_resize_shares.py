@@ -1,7 +1,5 @@
 """In a resize, a node keeps about its share of the old ranks, and a rank reads about its own, from memory and from storage."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import threading

@@ -1,7 +1,5 @@
 """Rounds between real agents, whose real ranks take a step only when the test allows it."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

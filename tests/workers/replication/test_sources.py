@@ -1,7 +1,5 @@
 """A port serves any range of a snapshot, and answers only its own job."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import socket

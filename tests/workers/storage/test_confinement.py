@@ -1,7 +1,5 @@
 """Reads, writes and deletions stay inside a job's folder."""
 
-from __future__ import annotations
-
 import os
 import pwd
 import subprocess

@@ -1,7 +1,5 @@
 """A large file reaches storage in pieces, so that its writer shows progress between flushes."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The outcome and the last report in a job's folder. The job can forge both."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """A hanging call costs its caller a timeout, and holds its slot until it returns."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Iterator

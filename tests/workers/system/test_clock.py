@@ -1,7 +1,5 @@
 """Deadlines hold even if the wall clock changes."""
 
-from __future__ import annotations
-
 import time
 
 import pytest

@@ -1,7 +1,5 @@
 """Which variables of a node reach a job with a Unix user."""
 
-from __future__ import annotations
-
 import pytest
 
 from workers.health.admission import describe_withheld

@@ -1,7 +1,5 @@
 """Where a job's cgroup goes in version 2, on a made-up tree."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

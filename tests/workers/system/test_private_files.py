@@ -1,7 +1,5 @@
 """What other users of a machine can access, according to the kernel, and what KeepStep closes to them."""
 
-from __future__ import annotations
-
 import os
 import stat
 import subprocess

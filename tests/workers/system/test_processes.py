@@ -1,7 +1,5 @@
 """Processes of a group are found and ended by their mark, with orphans and daemons; strangers are never touched."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

@@ -1,7 +1,5 @@
 """An agent gives its ranks what the raylet has, not what Ray gives its workers."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

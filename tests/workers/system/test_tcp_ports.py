@@ -1,7 +1,5 @@
 """Ports of jobs lie apart from each other and from outgoing connections, with free ones behind them."""
 
-from __future__ import annotations
-
 import socket
 
 import pytest

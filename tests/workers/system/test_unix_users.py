@@ -1,7 +1,5 @@
 """What a process keeps of root after it has become a project's user."""
 
-from __future__ import annotations
-
 import json
 import os
 import pwd

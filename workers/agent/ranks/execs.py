@@ -12,8 +12,6 @@ A forwarded connection gets data only if all sockets that listened on its port b
 and were the same before and after we connected. So no other process can have taken it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os
@@ -219,7 +217,7 @@ class _ExecSession:
             try:
                 await _wait_until_ready([self._stdin.fileno()], write=True)
                 self._accepted_bytes += self._stdin.write(new_data) or 0
-            except (OSError, ValueError):  # the command has closed its input, so drop the data
+            except OSError, ValueError:  # the command has closed its input, so drop the data
                 self._accepted_bytes += len(new_data)
         has_accepted_all = self._accepted_bytes >= client_input.offset + len(client_input.data)
         if client_input.close and has_accepted_all:
@@ -274,7 +272,7 @@ class _ExecSession:
             ).code
         except BlockingIOError:
             return
-        except (OSError, ValueError):
+        except OSError, ValueError:
             self._exit_code = CUT_SHORT_EXIT_CODE
             self._why_cut_short = (
                 b"keepstep: the command was cut short, "

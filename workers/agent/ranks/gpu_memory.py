@@ -7,8 +7,6 @@ nothing, and the rule still works in a container, where the driver's pids are no
 That first number is a GPU's *baseline*. Unowned memory above the baseline is a *leak*.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import threading

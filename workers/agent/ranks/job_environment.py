@@ -1,7 +1,5 @@
 """The secrets and variables of a job on one node. ``rank_environment`` has the rules."""
 
-from __future__ import annotations
-
 import os
 from dataclasses import replace
 from pathlib import Path

@@ -7,8 +7,6 @@ Start with ``LauncherClient``. Its ``LauncherLink`` calls ``on_exit`` once per s
 launcher closes its socket, which is at its death at the latest.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -8,8 +8,6 @@ returns only when no process of any rank is left.
 for the training ranks, and has no steps. A *drill* is a real fault that a user injects on purpose.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os
@@ -305,7 +303,7 @@ class RankProcesses:
             description, cgroup = inject_fault(
                 fault, pid, runs_python, hang_is_detected=hang_is_detected
             )
-        except (ValueError, OSError):
+        except ValueError, OSError:
             rank.report = previous
             raise
         self._drill_cgroup = cgroup or self._drill_cgroup

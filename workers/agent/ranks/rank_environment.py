@@ -1,7 +1,5 @@
 """The environment variables of launchers and ranks: torchrun's, the frameworks' and ours. PURE."""
 
-from __future__ import annotations
-
 import json
 import os
 import zlib

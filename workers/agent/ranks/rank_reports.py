@@ -4,8 +4,6 @@ A status page is a small file in shared memory where a rank shows its steps. If 
 steps, KeepStep *counts* its optimizer's updates instead, and shows those on a second page.
 """
 
-from __future__ import annotations
-
 import statistics
 from dataclasses import dataclass, replace
 from typing import Any

@@ -3,8 +3,6 @@
 A rank's *verdict* says whether it has resumed correctly.
 """
 
-from __future__ import annotations
-
 import contextlib
 import signal
 from dataclasses import dataclass, field, replace

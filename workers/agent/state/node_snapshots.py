@@ -5,8 +5,6 @@ Besides its own ranks' snapshots, a node holds *copies* of other ranks' snapshot
 it is chosen, while the ranks start.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field

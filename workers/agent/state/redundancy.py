@@ -5,8 +5,6 @@ A step is *safe* if all ranks keep a snapshot of it, so that a restart can use i
 needs them only for large snapshots.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable

@@ -8,8 +8,6 @@ Only one write at a time has a caller that waits for it. An abandoned write stop
 If storage hangs, it cannot stop, so we allow at most MAX_HANGING of those.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Callable, Sequence

@@ -8,8 +8,6 @@ rank-local state, and ``shared`` those of the replicated state.
 A copy has no time limit here. ``tick`` shows its progress, and the coordinator notices a stall.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """What all active checks share: their options, and how they verify a known result."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ A pair that fails has two suspects. Each gets a second round with a node that ha
 only if that round fails too.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from random import Random

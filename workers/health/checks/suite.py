@@ -5,8 +5,6 @@ wrong. With ``options.load_s``, a check works harder, for that many seconds. ``o
 makes it fail on purpose, for a drill.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 import subprocess

@@ -1,7 +1,5 @@
 """The active checks that need PyTorch: GPUs and all-reduce."""
 
-from __future__ import annotations
-
 import os
 import socket
 import time

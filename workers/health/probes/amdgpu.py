@@ -6,8 +6,6 @@ It reads the files of the kernel's amdgpu driver, in a child process, because th
 We don't use ``amdsmi``: it must match the node's ROCm, which may exist only in a job's image.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from contextlib import suppress

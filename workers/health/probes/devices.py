@@ -7,8 +7,6 @@ the whole node have the subject "".
 The kernel log has the XIDs, NVIDIA's GPU errors. Reading it never blocks, so it needs no child.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import time

@@ -3,8 +3,6 @@
 They run in child processes and use no library, to stay small.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import time

@@ -4,8 +4,6 @@
 its own child process, so that no event is lost when another query hangs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from ctypes import byref, c_void_p, cast

@@ -3,8 +3,6 @@
 AWS gives 2 minutes, Google and Azure 30 s.
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 import time

@@ -6,8 +6,6 @@ be the same with and without that.
 A rank's ``last_words`` are the lines that a library has printed before it ended the process.
 """
 
-from __future__ import annotations
-
 import re
 import signal
 

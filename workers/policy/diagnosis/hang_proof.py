@@ -9,8 +9,6 @@ recorder proves a wait. A pending collective proves nothing by itself: the CPU q
 on, and the GPU may compute for minutes before it gets there.
 """
 
-from __future__ import annotations
-
 import math
 import sys
 from collections import Counter

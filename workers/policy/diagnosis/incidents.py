@@ -7,8 +7,6 @@ between them. Invariant: each lost step counts in one incident, even if an outag
 if its figures are lower bounds, as when no agent saw the ranks end.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from typing import Any

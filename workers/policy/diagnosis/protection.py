@@ -3,8 +3,6 @@
 A rank has stepped down if it trains as it would without KeepStep, and so takes no snapshots.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from keepstep.common.formatting import format_steps

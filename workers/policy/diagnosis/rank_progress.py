@@ -7,8 +7,6 @@ In a script that reports no steps, KeepStep counts the optimizer's updates inste
 ``counted``, and the job has a ``counted_step``.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import replace

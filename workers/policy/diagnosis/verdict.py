@@ -5,8 +5,6 @@ a lost peer is secondary: the first other failure is the cause. Equal causes at 
 equal signatures.
 """
 
-from __future__ import annotations
-
 import signal as signals
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field

@@ -8,8 +8,6 @@ good step and restarts from a checkpoint. ``event_log.nan_generation`` is the ge
 been warned about NaN and trains on, because of ``restart.divergence: warn``.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from keepstep.protocol.reasons import EventReason, Reason

@@ -11,8 +11,6 @@ A rank publishes its digest before it pins a step. So a barred step is never sav
 checkpoint has agreed.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Mapping
 from dataclasses import replace

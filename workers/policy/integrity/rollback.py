@@ -10,8 +10,6 @@ through a mark in storage.
 showed.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from keepstep.protocol.reasons import EventReason, Reason

@@ -8,8 +8,6 @@ A restart may go back a little to reach a base. The newer snapshots are then for
 steps count as lost.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from dataclasses import replace
 

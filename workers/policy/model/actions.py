@@ -4,8 +4,6 @@ Most are repeated until their effect shows. ``RequestCheckpoint`` is sent once, 
 later step is requested. A ``CheckpointTask`` takes longer: it runs once, and ends with one result.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from workers.contract.agent_messages import (

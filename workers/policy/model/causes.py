@@ -3,8 +3,6 @@
 Their values are stored. Rules need more of them than users do: see ``publish_cause``.
 """
 
-from __future__ import annotations
-
 from enum import StrEnum
 
 

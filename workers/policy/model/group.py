@@ -4,8 +4,6 @@ The coordinator saves the Group before it acts, so that a restarted coordinator 
 last one stopped.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field, replace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """PURE: describes a group's state to users."""
 
-from __future__ import annotations
-
 from workers.contract.messages import FailureClass, GroupPhase
 from workers.policy.model.causes import FailureCause
 from workers.policy.model.group import Group

@@ -1,7 +1,5 @@
 """PURE: the values that a ``Group`` is made of."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field, replace
 
 from keepstep.protocol.report import StepTimes

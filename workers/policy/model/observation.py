@@ -7,8 +7,6 @@ Clocks of hosts may differ by minutes, so an agent's times are converted to the 
 Small differences are ignored, so times stay exact on one host or with synchronized clocks.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass, field, fields, replace
 

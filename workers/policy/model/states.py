@@ -1,7 +1,5 @@
 """PURE: the states of a group. ``workers.policy.machine`` has the transitions between them."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from enum import StrEnum
 

@@ -10,8 +10,6 @@ failure is excused if it says nothing about the script, as with a kill from outs
 fault that is injected on purpose. A refusal with the outcome LOST ends only the attempt.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections import Counter
 from collections.abc import Callable, Sequence

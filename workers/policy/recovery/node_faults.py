@@ -3,8 +3,6 @@
 The server learns of a fault only at a monitor's next poll. By then, ranks would have restarted.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import replace
 

@@ -7,8 +7,6 @@ A draining node still works, but the job should leave it. A broken one responds,
 start there. A leaving one no longer trains, but still offers its snapshots.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import replace
 

@@ -6,8 +6,6 @@ A script that fails on its newest own checkpoint gets one try with the one befor
 fingerprint goes into the failure's signature, so that later attempts avoid it too.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
 

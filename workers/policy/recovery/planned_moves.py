@@ -8,8 +8,6 @@ A rank has snapshots if it has called ``run.restore`` (``restored_at``), and has
 training without them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import replace
 

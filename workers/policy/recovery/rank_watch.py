@@ -7,8 +7,6 @@
 - A serving rank works for the training ones, like a parameter server. If it fails, all restart.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass, replace
 

@@ -5,8 +5,6 @@ and blames no node. Ranks need only a readable folder to restart, unless they ha
 took no writes. ``checkpointing`` begins the wait for a final checkpoint.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from keepstep.protocol.reasons import EventReason, Reason

@@ -4,8 +4,6 @@ A rehearsal kills a rank as soon as the job has something to resume from. The or
 follows. ``group.protection.rehearsal`` goes from None to killed to judged, and outlasts attempts.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import NamedTuple
 

@@ -13,8 +13,6 @@ Older steps and leaving nodes stay until every node has the step. A step that fa
 budget and blames no node. That cannot repeat, because the step is not chosen again.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 
 from keepstep.common.formatting import format_quantity, join_sentences

@@ -7,8 +7,6 @@ gets ready. In "load", the script runs until it asks for its state. Then come "r
 A warning is an event with a reason in WARNINGS.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Sequence
 from dataclasses import replace

@@ -6,8 +6,6 @@ A loss is a share of each step that goes into something other than computing. Ra
 as parameter servers, make no steps and are left out.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from enum import StrEnum

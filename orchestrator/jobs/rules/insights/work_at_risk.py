@@ -3,8 +3,6 @@
 A job resumes from a snapshot, a peer's copy of it, or the checkpoint at ``job.stored_step``.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 
 from keepstep.common.formatting import describe_lost_work, format_percent, format_steps

@@ -3,8 +3,6 @@
 PURE.
 """
 
-from __future__ import annotations
-
 from enum import StrEnum
 
 from orchestrator.jobs.model.entities import Job

@@ -9,8 +9,6 @@ asks for another node as for a spare. So it preempts no job, never shrinks, and 
 is free. ``nodes.rules.suspects`` gives the avoided node a check.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from statistics import median

@@ -4,8 +4,6 @@ Invariants: jobs and attempts follow the transitions in ``states``; every change
 is recorded as an event, apart from the steps of a recovery.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from typing import Any
 

@@ -1,10 +1,7 @@
 """Builds the spec with which a coordinator starts, from a job and its placement. PURE."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass, replace
-from typing import TypeVar
 
 from keepstep.protocol.rank_config import TrialConfig
 from orchestrator.jobs.model.actions import CreateGroup
@@ -24,7 +21,6 @@ from workers.contract.group_spec import (
     Timeouts,
 )
 
-T = TypeVar("T")
 UPLOAD_ID = re.compile(r"[A-Za-z0-9_-]+-[0-9a-f]{16}")
 
 
@@ -145,6 +141,6 @@ def _build_trial(spec: JobSpec, first_step: int) -> TrialConfig | None:
     )
 
 
-def _convert_section(kind: type[T], given: SpecSection) -> T:
+def _convert_section[T](kind: type[T], given: SpecSection) -> T:
     """Copy a section of the job's spec into the coordinator's dataclass ``kind``, by field name."""
     return kind(**{name: getattr(given, name) for name in kind.__dataclass_fields__})  # type: ignore[attr-defined]

@@ -8,8 +8,6 @@ A parent is a job that another one names in ``after``. ``job.awaits`` has the id
 that have not ended yet.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 

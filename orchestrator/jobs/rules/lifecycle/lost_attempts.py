@@ -10,8 +10,6 @@ A job from a backup may have had more attempts since. Its folder in storage then
 ones, so the next attempt needs a higher number.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from datetime import UTC, datetime
 

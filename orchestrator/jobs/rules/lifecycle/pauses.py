@@ -5,8 +5,6 @@ It ends with the next step. Most last seconds, so only a long one gets an event 
 ``build_job_notifications`` turns into a notification.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from keepstep.protocol.reasons import CONTROL, EventReason, Reason

@@ -7,8 +7,6 @@ a ``refusal``, and the job is left alone until ``stays_until``. The minimum run 
 may train on new nodes before it can be preempted.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from keepstep.protocol.reasons import WARNINGS, Reason, WarningScope

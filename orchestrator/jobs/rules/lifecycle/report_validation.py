@@ -5,13 +5,11 @@ only as far as it fits its declared types and limits, gives the reasons of a gro
 own job, nodes and folder. The rest is left out, and the job gets an event.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from pathlib import PurePosixPath
-from typing import Any, TypeVar
+from typing import Any
 
 from keepstep.protocol.notes import NOTE_REASONS
 from keepstep.protocol.reasons import EventReason, Reason
@@ -30,7 +28,6 @@ from workers.contract.messages import (
 )
 from workers.policy.model.causes import FailureCause
 
-T = TypeVar("T")
 GroupViews = dict[tuple[str, int], GroupView]
 
 # A new reason that an agent or a coordinator gives must be added to one of these.
@@ -200,7 +197,7 @@ class _ReportValidator:
             ended_at=report.ended_at and self._correct_time(report.ended_at),
         )
 
-    def _keep_valid(
+    def _keep_valid[T](
         self, items: tuple[T, ...], is_valid: Callable[[T], bool], problem: str
     ) -> tuple[T, ...]:
         """Return the valid items, and note the ``problem`` if there were others."""

@@ -10,11 +10,8 @@ the state with which this attempt took over from earlier ones.
 A recovered incident has a verification at the latest when the attempt that closed it has ended.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import replace
-from typing import TypeVar
 
 from keepstep.protocol.reasons import EventReason
 from keepstep.protocol.report import Source
@@ -45,8 +42,6 @@ from workers.policy.diagnosis.incidents import (
 from workers.policy.model.causes import OUTAGE_CAUSES, FailureCause
 from workers.policy.model.group import KEPT_INCIDENTS
 from workers.policy.recovery.budget import trim_failures
-
-T = TypeVar("T")
 
 
 def record_incidents(
@@ -368,7 +363,7 @@ def _record_news(decision: JobDecision, report: GroupReport, events: list[GroupE
     record_incidents(decision, report, incidents)
 
 
-def _records_after(
+def _records_after[T](
     records: tuple[T, ...], times: list[float], saved: float | None
 ) -> tuple[T, ...]:
     """Return the records after the one with time ``saved``, or all if it is no longer reported.

@@ -4,8 +4,6 @@
 meanwhile, the job gets a new attempt afterwards.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any

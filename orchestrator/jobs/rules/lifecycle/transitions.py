@@ -15,8 +15,6 @@ An attempt is PLANNED until its group answers, then ACTIVE, ENDING once asked to
 it is over, and at last ENDED. Until it is REMOVING, it goes through ``RULES``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from datetime import UTC, datetime

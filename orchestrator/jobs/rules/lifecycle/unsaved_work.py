@@ -4,8 +4,6 @@ For overdue saves, time counts only in steps, at their median duration. So evalu
 wrong clocks add nothing.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Untrusted zip files: the server refuses bad ones and keeps no part of them."""
 
-from __future__ import annotations
-
 import hashlib
 import io
 import stat

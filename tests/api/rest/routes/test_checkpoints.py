@@ -1,7 +1,5 @@
 """Checkpoints over REST and the command line, with real ones in storage."""
 
-from __future__ import annotations
-
 import io
 import json
 import socket

@@ -1,7 +1,5 @@
 """Ledger and usage through REST, the client, the command line and Prometheus."""
 
-from __future__ import annotations
-
 import csv
 from pathlib import Path
 

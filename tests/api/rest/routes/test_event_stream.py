@@ -1,7 +1,5 @@
 """The history of a job as a stream."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """What the server checks about a job's inputs."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Submitting and looking at jobs over HTTP."""
 
-from __future__ import annotations
-
 import json
 import sqlite3
 from concurrent.futures import ThreadPoolExecutor

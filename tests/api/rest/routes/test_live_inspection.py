@@ -1,7 +1,5 @@
 """Requests for stacks and commands that cannot be served."""
 
-from __future__ import annotations
-
 from tests.api.conftest import Running
 
 

@@ -1,7 +1,5 @@
 """A log says why its job waits, fails, recovers and ends, and shows the error of the rank that failed first."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterable, Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Logs show the times of their lines, and mix ranks in time order."""
 
-from __future__ import annotations
-
 import os
 import random
 from pathlib import Path

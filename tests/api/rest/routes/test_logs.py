@@ -1,7 +1,5 @@
 """Logs as ranks write them: raw bytes, endless lines, rotation, generations; whole, tailed and followed."""
 
-from __future__ import annotations
-
 import os
 import threading
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """A job's metrics through REST, the client and the command line, without a cluster."""
 
-from __future__ import annotations
-
 import csv
 import json
 import math

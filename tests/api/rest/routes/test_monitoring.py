@@ -1,7 +1,5 @@
 """What Prometheus and health checks read."""
 
-from __future__ import annotations
-
 import math
 from contextlib import closing
 from typing import Any

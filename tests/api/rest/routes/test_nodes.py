@@ -1,7 +1,5 @@
 """Nodes over REST, in the command line, in the metrics and at the webhook."""
 
-from __future__ import annotations
-
 import json
 from concurrent.futures import wait
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Secrets over HTTP and the command line: their names are shown, their values nowhere."""
 
-from __future__ import annotations
-
 import json
 import logging
 import stat

@@ -1,7 +1,5 @@
 """The status over REST, in the command line and on the first page."""
 
-from __future__ import annotations
-
 import html
 from dataclasses import replace
 

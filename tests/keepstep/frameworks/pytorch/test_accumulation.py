@@ -1,7 +1,5 @@
 """A window is open while an optimizer has gradients that it has not used or was not asked to use. Snapshots wait for its end."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """FullyShardedDataParallel as a part, and accumulation windows that cannot be saved."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

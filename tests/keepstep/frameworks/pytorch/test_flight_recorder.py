@@ -1,7 +1,5 @@
 """Which entries of a flight recorder mean that a rank waits."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

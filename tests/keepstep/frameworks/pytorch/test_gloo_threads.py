@@ -1,7 +1,5 @@
 """A rank that exits right after a collective succeeds, also on a busy machine."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -1,7 +1,5 @@
 """In a job, its limits end a wait in a collective, unless the user has chosen a timeout."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

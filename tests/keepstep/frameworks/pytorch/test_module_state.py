@@ -1,7 +1,5 @@
 """What a snapshot takes from a module, and which of that belongs to one rank."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

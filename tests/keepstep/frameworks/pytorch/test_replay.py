@@ -1,7 +1,5 @@
 """A DataLoader with hidden random state gives the same batches after a restart, or causes a warning."""
 
-from __future__ import annotations
-
 import random
 import sys
 from collections.abc import Callable, Iterator
@@ -119,7 +117,7 @@ def test_a_random_sampler_or_collator_gives_the_same_batches_after_a_restart(
     [
         lambda: DataLoader(Stream(), **PERSISTENT),
         lambda: DataLoader(ROWS, collate_fn=LazyCollator()),
-        lambda: masking_loader(num_workers=1),
+        lambda: masking_loader(num_workers=1, multiprocessing_context="fork"),  # PyTorch cannot send a generator to other workers
     ],
     ids=["persistent workers of a stream", "a generator from the first batch", "a worker's copy of a generator"],
 )

@@ -1,7 +1,5 @@
 """StatefulDataLoader and the loaders of accelerate resume exactly, without reading their epoch again. tests/stacks has more cases."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

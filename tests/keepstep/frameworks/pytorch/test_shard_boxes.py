@@ -1,7 +1,5 @@
 """KeepStep computes the same place for a shard as PyTorch's private function."""
 
-from __future__ import annotations
-
 from itertools import product
 from typing import NamedTuple
 

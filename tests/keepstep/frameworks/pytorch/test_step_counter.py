@@ -1,7 +1,5 @@
 """The agent sees the optimizer steps of a script that never calls KeepStep."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

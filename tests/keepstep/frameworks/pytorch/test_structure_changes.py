@@ -1,7 +1,5 @@
 """Scripts that change their parts during training: what a restart needs from them, what it restores, and what it warns about."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

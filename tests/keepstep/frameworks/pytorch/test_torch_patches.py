@@ -1,7 +1,5 @@
 """PyTorch trains and resumes without KeepStep's optional patches."""
 
-from __future__ import annotations
-
 import json
 import re
 from contextlib import closing

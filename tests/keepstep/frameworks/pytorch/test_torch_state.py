@@ -1,7 +1,5 @@
 """State of torch's optimizers and schedules can be saved as it is."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The parts of real scripts resume bit for bit: accumulation windows, scaler, EMA, loaders with workers. Real ranks, gloo."""
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from pathlib import Path

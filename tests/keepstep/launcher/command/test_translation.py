@@ -1,7 +1,5 @@
 """`torchrun`, `accelerate launch` and `deepspeed` in a command become ranks, or an error that says what to change."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sys

@@ -1,7 +1,5 @@
 """Which programs need a new interpreter, and that each of them gets what it would get without KeepStep."""
 
-from __future__ import annotations
-
 import json  # noqa: F401, for LOADED
 import os
 import sys

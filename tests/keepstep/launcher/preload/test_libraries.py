@@ -1,7 +1,5 @@
 """Which libraries a launcher preloads, and that ranks do not notice."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Callable

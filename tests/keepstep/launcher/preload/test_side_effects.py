@@ -1,7 +1,5 @@
 """A launcher tries imports in a fork."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

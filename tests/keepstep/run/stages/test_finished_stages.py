@@ -1,7 +1,5 @@
 """The state of a finished training never goes to a different one."""
 
-from __future__ import annotations
-
 import json
 import os
 import sys

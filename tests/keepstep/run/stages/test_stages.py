@@ -1,7 +1,5 @@
 """Several trainings in one job: each resumes from its own state, and a finished one is not trained again."""
 
-from __future__ import annotations
-
 import json
 import random
 import shutil

@@ -1,7 +1,5 @@
 """What a checkpoint's files promise: any range is verified alone, and a damaged slot never gets in."""
 
-from __future__ import annotations
-
 import json
 import threading
 import zlib

@@ -1,7 +1,5 @@
 """Other libraries read an export, and find what the training script had."""
 
-from __future__ import annotations
-
 import json
 import tracemalloc
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Low memory: which snapshots are still taken, which warnings appear, and when a rank fails."""
 
-from __future__ import annotations
-
 import ctypes
 import errno
 import os

@@ -1,7 +1,5 @@
 """The fast way to re-read a state never misses a change, and every copy is exact."""
 
-from __future__ import annotations
-
 import copy
 import json
 from collections import OrderedDict

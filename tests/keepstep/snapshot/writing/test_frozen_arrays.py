@@ -1,7 +1,5 @@
 """A snapshot writes only what has changed, stores tied arrays once, and never misses a change."""
 
-from __future__ import annotations
-
 import ctypes
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A large rank's slots under verdicts that the test gives in place of an agent."""
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 

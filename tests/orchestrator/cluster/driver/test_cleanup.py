@@ -1,7 +1,5 @@
 """One task per machine at a time removes the leftovers of groups, no matter how many groups wait or how often they ask."""
 
-from __future__ import annotations
-
 import threading
 
 import pytest

@@ -1,7 +1,5 @@
 """If the Ray driver process gets stuck, calls time out and a new driver replaces it. A program without Ray stands in for it."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 from pathlib import Path

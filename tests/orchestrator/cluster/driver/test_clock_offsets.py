@@ -1,7 +1,5 @@
 """Neither a slow answer nor the server's own wrong clock makes a node's clock look wrong."""
 
-from __future__ import annotations
-
 import pytest
 
 from orchestrator.cluster.driver.monitors import common_offset

@@ -1,7 +1,5 @@
 """A node's monitor that stops answering is replaced, and the node has a warning meanwhile."""
 
-from __future__ import annotations
-
 import time
 from unittest.mock import Mock
 

@@ -1,7 +1,5 @@
 """The monitors of one machine's workers give one report."""
 
-from __future__ import annotations
-
 import pytest
 
 from orchestrator.cluster.driver.monitors import NAME_SHARED, MonitoredNode, pass_on_faults, report_machine

@@ -1,7 +1,5 @@
 """A start of the embedded cluster on a busy machine is repeated, and says what slows it down."""
 
-from __future__ import annotations
-
 import os
 import threading
 import time

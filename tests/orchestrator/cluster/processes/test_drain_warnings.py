@@ -1,7 +1,5 @@
 """A drain that is cut short says so. Ray's node is a stand-in."""
 
-from __future__ import annotations
-
 import sys
 import time
 from concurrent.futures import Future

@@ -1,7 +1,5 @@
 """How the nodes of `keepstep up` divide the GPUs of their machine."""
 
-from __future__ import annotations
-
 import pytest
 
 from orchestrator.cluster.processes.local_gpus import CUDA, HIP, ROCR, explain_gpu_shortage, gpus_of_node, usable_gpus

@@ -1,7 +1,5 @@
 """What a machine is called, what it offers, and which nodes can clean up for each other."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Ray's real client meets an impostor, such as a job that has taken the port of a dead head."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import socket

@@ -1,7 +1,5 @@
 """Ray's folder stays small, and comes back after a cleaning."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

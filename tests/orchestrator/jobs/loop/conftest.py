@@ -1,7 +1,5 @@
 """A control plane with prices, for tests that follow a job through its life."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Jobs with ``after``."""
 
-from __future__ import annotations
-
 import pytest
 
 from orchestrator.errors import RefusedError

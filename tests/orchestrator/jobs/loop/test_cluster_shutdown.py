@@ -1,7 +1,5 @@
 """`keepstep down` stops the groups before their cluster is ended, over the real store and a simulated cluster."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 

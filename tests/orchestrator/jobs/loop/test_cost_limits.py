@@ -1,7 +1,5 @@
 """``max_cost`` of jobs and projects. A core costs 1 per second, and a simulated group needs up to 10 s to pause and save."""
 
-from __future__ import annotations
-
 import pytest
 
 from orchestrator.accounts.model import Project

@@ -1,7 +1,5 @@
 """``restart.verification: pause``, from a group's report through the store to `keepstep resume`."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 from typing import Any

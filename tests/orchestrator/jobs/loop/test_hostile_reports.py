@@ -1,7 +1,5 @@
 """A job whose reports are garbage or lies. A core costs 1 per second."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path

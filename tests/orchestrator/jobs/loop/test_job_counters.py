@@ -1,7 +1,5 @@
 """Prometheus counts each wait, failure and recovery once."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """What `keepstep job set` may change in an active job, and who may do it."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

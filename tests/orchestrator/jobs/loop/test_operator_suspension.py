@@ -1,7 +1,5 @@
 """An owner cannot undo an operator's suspension."""
 
-from __future__ import annotations
-
 import pytest
 
 from orchestrator.accounts.model import UserRole

@@ -1,7 +1,5 @@
 """Which of a project's secrets reach the groups of its jobs."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

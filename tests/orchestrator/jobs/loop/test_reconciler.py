@@ -1,7 +1,5 @@
 """The reconciler's passes over the real store and a simulated cluster without faults."""
 
-from __future__ import annotations
-
 import re
 from concurrent.futures import Future
 from typing import Any

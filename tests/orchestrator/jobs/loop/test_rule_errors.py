@@ -1,7 +1,5 @@
 """A bug in a rule stops neither other jobs nor a cancel."""
 
-from __future__ import annotations
-
 import pkgutil
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """Which commands are checked against the job's code, and what the user hears."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

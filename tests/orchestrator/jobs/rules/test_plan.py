@@ -1,7 +1,5 @@
 """The plan over many jobs at once."""
 
-from __future__ import annotations
-
 from orchestrator.costs.model import AttemptMeter
 from orchestrator.jobs.model.entities import ClusterView
 from orchestrator.jobs.model.states import JobState, Stop, StopCause

@@ -1,7 +1,5 @@
 """What the server chooses for a spec that leaves things out."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

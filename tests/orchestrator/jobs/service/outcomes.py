@@ -1,7 +1,5 @@
 """A job that has failed, and the code of a call that is refused."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

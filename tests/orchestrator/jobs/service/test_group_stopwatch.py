@@ -1,7 +1,5 @@
 """How long a server has seen a group in its state. Only time in which the server polled and Ray answered counts."""
 
-from __future__ import annotations
-
 import pytest
 
 from orchestrator.jobs.model.entities import GroupView

@@ -1,7 +1,5 @@
 """Retries and starts from another job's checkpoint, over the real store and a simulated cluster without faults."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Submitting, planning and finding jobs, over the real store and a simulated cluster without faults."""
 
-from __future__ import annotations
-
 import pytest
 
 from orchestrator.errors import RefusedError

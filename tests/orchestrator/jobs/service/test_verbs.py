@@ -1,7 +1,5 @@
 """Cancel, suspend, resume, delete and drill, over the real store and a simulated cluster without faults."""
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from pathlib import Path

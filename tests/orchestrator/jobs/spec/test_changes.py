@@ -1,7 +1,5 @@
 """Which fields of a spec a retry may change, and to which values. Bad changes get the same errors as a new spec."""
 
-from __future__ import annotations
-
 from typing import Any, get_args, get_origin
 
 import pytest

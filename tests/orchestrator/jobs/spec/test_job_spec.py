@@ -1,7 +1,5 @@
 """What a job spec accepts, and one clear message for each invalid field."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

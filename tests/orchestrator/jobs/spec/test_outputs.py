@@ -1,7 +1,5 @@
 """An output that can never be stored is refused at the submit, and not after the training."""
 
-from __future__ import annotations
-
 import pytest
 from pydantic import ValidationError
 

@@ -1,7 +1,5 @@
 """The placeholders in ``restart.resume.args``."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """A wrong runtime is refused at the submit, by field."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

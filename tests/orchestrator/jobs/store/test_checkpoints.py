@@ -1,7 +1,5 @@
 """Checkpoint records: verification results, of which the latest counts, and pins."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from orchestrator.jobs.model.entities import Job

@@ -1,7 +1,5 @@
 """Counts over all jobs, on both databases."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from orchestrator.jobs.model.actions import JobUpdate

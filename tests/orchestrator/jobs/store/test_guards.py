@@ -1,7 +1,5 @@
 """Guarded writes: one writer wins, the other gets an error, and a decision is saved atomically."""
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 

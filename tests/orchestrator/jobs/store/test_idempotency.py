@@ -1,7 +1,5 @@
 """One request creates one job, no matter how often or when it is repeated."""
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor
 from threading import Barrier
 

@@ -1,7 +1,5 @@
 """The statements for all jobs with a label, on each database."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from orchestrator.jobs.store.sql_store import SqlStore

@@ -1,7 +1,5 @@
 """The control loop fetches only rows that have changed, and misses no change."""
 
-from __future__ import annotations
-
 import pytest
 from sqlalchemy import Engine, text
 

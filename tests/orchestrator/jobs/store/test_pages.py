@@ -1,7 +1,5 @@
 """Pages: every row once, whatever is written between two pages."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Any

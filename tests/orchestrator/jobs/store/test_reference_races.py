@@ -1,7 +1,5 @@
 """A submit and the removal of its data never both succeed, in SQLite and in PostgreSQL."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
@@ -50,7 +48,7 @@ def test_either_the_submit_or_the_removal_wins(store: SqlStore, prepare: Callabl
         start.wait()
         try:
             return bool(add_job(store, reference))
-        except (SourceDeletedError, InvalidSpecError):
+        except SourceDeletedError, InvalidSpecError:
             return False
 
     with ThreadPoolExecutor(1) as pool:

@@ -1,7 +1,5 @@
 """A repeated retry creates one job. A job cannot be deleted while another one needs its checkpoints."""
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from threading import Barrier

@@ -1,7 +1,5 @@
 """The store returns exactly what was written, to the last bit and character."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import MISSING, fields, replace
 from typing import Any

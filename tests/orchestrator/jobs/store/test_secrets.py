@@ -1,7 +1,5 @@
 """Encrypted secrets are stored with their job and deleted with it. Any known key decrypts them."""
 
-from __future__ import annotations
-
 import pytest
 from cryptography.fernet import Fernet
 from sqlalchemy import Engine, select

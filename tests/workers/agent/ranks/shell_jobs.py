@@ -1,7 +1,5 @@
 """Runs a job whose command is a shell script, with real ranks, agents and a coordinator."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import Any

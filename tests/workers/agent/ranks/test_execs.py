@@ -1,7 +1,5 @@
 """Commands beside real ranks, and stacks on request."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import os

@@ -1,7 +1,5 @@
 """A job's variables choose only among its own GPUs."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """A restart waits until the ended ranks have released their GPUs, but not for memory of others."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

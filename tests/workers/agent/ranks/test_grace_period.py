@@ -1,7 +1,5 @@
 """SIGTERM and data loaders with real ranks: who gets the signal, who has time to save, and what ends with a rank."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A rank fails if its last training has died, whatever its shell script returns."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Real ranks that write what KeepStep never would."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

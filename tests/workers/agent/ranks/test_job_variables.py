@@ -1,7 +1,5 @@
 """``$NAME`` in a job's ``env``."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """What each new launcher of a job gives its ranks, and what it leaves behind."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Launchers inside a job: they start the job's ranks, or train without snapshots. Two processes never share one rank's state."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import sys

@@ -1,7 +1,5 @@
 """A client's tunnel and a node's session, with real sockets and processes between them."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

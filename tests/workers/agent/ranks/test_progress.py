@@ -1,7 +1,5 @@
 """What an agent counts as progress between two steps, with real ranks."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

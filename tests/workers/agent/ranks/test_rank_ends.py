@@ -1,7 +1,5 @@
 """How the user's ``Run`` handles the end of a rank, under a real launcher."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

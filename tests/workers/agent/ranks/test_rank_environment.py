@@ -1,7 +1,5 @@
 """The environment of launchers and ranks, as the processes and the ``workers`` package of user code read it."""
 
-from __future__ import annotations
-
 import json
 import os
 import socket

@@ -1,7 +1,5 @@
 """The rendezvous store of a generation. If it dies before the ranks meet, they fail without waiting for their timeout."""
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

@@ -1,7 +1,5 @@
 """The window of a rank's recent step times."""
 
-from __future__ import annotations
-
 from keepstep.protocol.report import StepTimes
 from workers.agent.ranks.rank_reports import WINDOW_S, StepTimeWindow
 

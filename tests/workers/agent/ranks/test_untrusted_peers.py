@@ -1,7 +1,5 @@
 """Other users and machines cannot pose as a rank. The untrusted peers are real processes of the user ``nobody``."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

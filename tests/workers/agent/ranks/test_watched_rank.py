@@ -1,7 +1,5 @@
 """An agent notices progress and all that is urgent at its next look."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Real ranks start before their large snapshots are verified, and wait for that in ``run.restore``."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

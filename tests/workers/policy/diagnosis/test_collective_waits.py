@@ -1,7 +1,5 @@
 """What the flight recorders of ranks on GPUs prove. Each of these ranks spins in a line of its script."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

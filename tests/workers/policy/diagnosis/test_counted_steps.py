@@ -1,7 +1,5 @@
 """Counted steps show progress and prove hangs, but never pass for saved state."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Blame of a hang: ranks, their states and Python stacks -> the rank that is not where the others wait for it, and why."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

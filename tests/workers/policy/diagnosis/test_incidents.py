@@ -1,7 +1,5 @@
 """Incidents: what a failure says about lost steps, and that none stays open once a later generation trains."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from keepstep.protocol.report import Source

@@ -1,7 +1,5 @@
 """A real rank that cannot save any state: its verdict, and what that costs the job and the node."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from pathlib import Path

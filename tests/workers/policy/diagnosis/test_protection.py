@@ -1,7 +1,5 @@
 """A job's level of protection, its demand for one, and restarts that begin the training again."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import replace
 from typing import Any

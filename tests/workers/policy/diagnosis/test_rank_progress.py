@@ -1,7 +1,5 @@
 """Status pages and snapshots: since when a generation trains, how long each recovery phase took, and when silence is a hang."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

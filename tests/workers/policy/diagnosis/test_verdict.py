@@ -1,7 +1,5 @@
 """Blame: how the ranks of a generation ended -> the class, the cause, the blamed rank and the signature."""
 
-from __future__ import annotations
-
 import signal
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """What follows from NaN."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A rollback takes the newest good checkpoint, and nothing brings the abandoned states back."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

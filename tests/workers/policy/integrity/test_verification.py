@@ -1,7 +1,5 @@
 """Which step a restart repeats on purpose, and what the ranks' verdicts add up to."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

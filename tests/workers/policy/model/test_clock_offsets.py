@@ -1,7 +1,5 @@
 """The times in a node's reports are converted to the coordinator's clock."""
 
-from __future__ import annotations
-
 from tests.workers.make import NOW, rank, status
 from workers.policy.model.observation import ClockOffset, shift_to_local_clock
 

@@ -1,7 +1,5 @@
 """Restart budgets: a failure and its history -> which budget pays, whether the job may continue, and if not, why."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

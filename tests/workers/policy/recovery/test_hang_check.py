@@ -1,7 +1,5 @@
 """From silence to a verdict: when KeepStep inspects ranks, when it ends a group, and what it reports meanwhile."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

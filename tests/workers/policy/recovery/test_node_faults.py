@@ -1,7 +1,5 @@
 """How a group finds a broken GPU, and leaves its node. Nodes n0 and n1 train, and n1 is the one that breaks."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The rules that replace nodes, shrink and grow. Nodes n0 and n1 train, and n2 is a spare, unless a test says otherwise."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Any

@@ -1,7 +1,5 @@
 """What a group does while one of its nodes shuts down: observation -> next state, actions and reason."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

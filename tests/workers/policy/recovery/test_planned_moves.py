@@ -1,7 +1,5 @@
 """With rare snapshots, ranks must get the chance to save their step before they stop."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """A rehearsal kills a rank once the job can resume, and says how the restart has gone."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

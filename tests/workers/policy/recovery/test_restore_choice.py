@@ -1,7 +1,5 @@
 """Where the next generation gets its state: contents of nodes and storage -> the source to use, read or skip, and the reason."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """When a script without snapshots starts again, and when its own checkpoint gets the blame for an error."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

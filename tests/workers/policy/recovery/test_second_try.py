@@ -1,7 +1,5 @@
 """The try after an error of the script: when it starts, from which state, and what the owner reads."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """Serving ranks: what their failures lead to. Each rank has its own node in the pure tests."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from pathlib import Path

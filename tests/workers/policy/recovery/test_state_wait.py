@@ -1,7 +1,5 @@
 """Ranks have started, and wait until every node has verified or fetched their state."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

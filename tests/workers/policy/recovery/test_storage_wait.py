@@ -1,7 +1,5 @@
 """Storage that is away costs neither the job, nor its state, nor its budget."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The verdict on a job's speed, as a table."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """A job's owner sees whether a rollback has helped."""
 
-from __future__ import annotations
-
 import pytest
 
 from orchestrator.jobs.model.entities import JobEvent

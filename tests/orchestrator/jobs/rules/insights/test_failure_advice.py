@@ -1,7 +1,5 @@
 """Which failed jobs get a command to run."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

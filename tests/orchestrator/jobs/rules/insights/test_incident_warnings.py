@@ -1,7 +1,5 @@
 """Which `ResumeDiffers` belongs to an incident."""
 
-from __future__ import annotations
-
 import pytest
 
 from keepstep.protocol.verification import Verification

@@ -1,7 +1,5 @@
 """What a lost rank and a lost node would cost, from what the nodes report."""
 
-from __future__ import annotations
-
 from dataclasses import astuple, replace
 
 import pytest

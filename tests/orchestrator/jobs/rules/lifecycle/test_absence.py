@@ -1,7 +1,5 @@
 """How the lifecycle handles groups that it cannot see: silent, unknown, lost or cut off."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

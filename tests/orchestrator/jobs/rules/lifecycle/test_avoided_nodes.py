@@ -1,7 +1,5 @@
 """When a job leaves a node, and when it reports a slowdown. Each letter is a node with one rank."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

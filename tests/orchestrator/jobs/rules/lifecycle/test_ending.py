@@ -1,7 +1,5 @@
 """How long a group may take to end, and what the job reports about its last state."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """When saving counts as overdue."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The lists of allowed reasons keep up with the code. ``jobs/loop/test_hostile_reports.py`` has the attacks."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Each report repeats the whole attempt. Every record is saved once, regardless of clocks, and no incident stays open."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

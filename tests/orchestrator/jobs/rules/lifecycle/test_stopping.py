@@ -1,7 +1,5 @@
 """One value says why a job stops, and one table what follows from it."""
 
-from __future__ import annotations
-
 import pytest
 
 from orchestrator.jobs.model.entities import Job

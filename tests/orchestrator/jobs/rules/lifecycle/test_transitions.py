@@ -1,7 +1,5 @@
 """Each lifecycle rule: observation -> job state, reason, attempt state and action."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 
