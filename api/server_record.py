@@ -17,7 +17,7 @@ import psutil
 from keepstep.client.discovery import ServerRecord, process_start_time, read_server_record
 from keepstep.client.errors import SettingsError
 from keepstep.protocol.node_files import write_atomically
-from workers.system.private_files import lock_file
+from workers.system.private_files import lock_file, path_exists
 
 LOCK_FILE = "server.lock"
 STOP_S = 15.0  # how long to wait for a server to stop
@@ -48,7 +48,7 @@ def hold_state_lock(folder: Path) -> Iterator[None]:
 def is_lock_held(folder: Path) -> bool:
     """Return whether a server is running on this state folder."""
     path = folder / LOCK_FILE
-    if not path.exists():
+    if not path_exists(path):
         return False
     # Try to take the lock for a moment. That fails only if another process holds it.
     with lock_file(path) as locked:

@@ -25,6 +25,7 @@ from orchestrator.jobs.rules.lifecycle.transitions import has_no_ranks_left
 from orchestrator.settings import ServerSettings, cluster_name, embedded_name
 from workers.policy.lost_nodes import RANKS_END_S
 from workers.system.clock import SteadyClock
+from workers.system.private_files import path_exists
 
 if TYPE_CHECKING:
     from sqlalchemy import URL, Engine
@@ -420,7 +421,7 @@ def database_exists(settings: ServerSettings) -> bool:
     from orchestrator.database.engine import sqlite_path
 
     path = sqlite_path(settings.database_url)
-    return path is None or path.exists()
+    return path is None or path_exists(path)
 
 
 @contextmanager

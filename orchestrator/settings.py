@@ -33,6 +33,7 @@ from orchestrator.jobs.spec.sections import HOUR, NO_PASSWORD
 from orchestrator.jobs.spec.value_types import LabelName, LabelValue
 from orchestrator.scheduling.model import QueueOrder, SchedulerConfig
 from orchestrator.state_folder import KEY_FILE
+from workers.system.private_files import path_exists
 
 CONFIG_FILE = "config.toml"
 STORAGE_FOLDER = "storage"
@@ -357,7 +358,7 @@ def secrets_keys(settings: ServerSettings, make: bool) -> tuple[str, ...]:
     try:
         if make:
             _create_private_file_once(path, lambda: Fernet.generate_key().decode())
-        return split_keys(path.read_text()) if path.exists() else ()
+        return split_keys(path.read_text()) if path_exists(path) else ()
     except (OSError, ValueError) as error:
         raise SettingsError(
             f"{path}: {error}; restore the original file, because job secrets cannot be decrypted "

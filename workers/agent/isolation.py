@@ -19,7 +19,7 @@ from workers.contract.group_spec import GroupSpec, UnixUser
 from workers.preparation import cache
 from workers.storage.folders import local_path
 from workers.system import job_limits
-from workers.system.private_files import is_own_folder, make_folder_for, make_private
+from workers.system.private_files import is_own_folder, make_folder_for, make_private, path_exists
 from workers.system.processes import LINKS, SHM, TMP, USERS_TMP, make_folders, record_group
 from workers.system.ray_token import read_token
 from workers.system.unix_users import (
@@ -215,7 +215,7 @@ def _hand_over_storage(user: UnixUser, spec: GroupSpec, account: pwd.struct_pass
         hand_over_folder(Path(spec.storage_url), account)
     # These belong to earlier jobs of the project that this job reads.
     for folder in map(Path, user.earlier_folders):
-        if folder.exists():
+        if path_exists(folder):
             hand_over_folder(folder, account)
 
 

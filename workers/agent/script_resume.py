@@ -6,6 +6,7 @@ notices a new one.
 
 import asyncio
 import contextlib
+import errno
 import hashlib
 import os
 import posixpath
@@ -39,6 +40,8 @@ from workers.files.tree import (
 )
 from workers.storage.folders import LocalFolder, local_path
 from workers.system.background import run_in_thread
+
+_NOTHING_TO_LIST = (errno.ENOENT, errno.ENOTDIR, errno.EACCES, errno.ELOOP, errno.ENAMETOOLONG)
 
 
 @dataclass(frozen=True)
@@ -82,13 +85,11 @@ class ScriptCheckpoints:
         """Return the matches that hold data, by time, and then by the numbers in their names."""
         pattern = Path(self._when.removeprefix(SAVED_PREFIX))
         by_name = {}  # a link and its target are one checkpoint
-        # The anchor is "/" for an absolute pattern, which then replaces the base.
-        for match in (self._base / pattern.anchor).glob(str(pattern).lstrip("/")):
+        # An absolute pattern begins with the part "/", which replaces the base.
+        for match in _expand_pattern(self._base, pattern.parts):
             tick()
             path = str(match if pattern.anchor else match.relative_to(self._base))
-            # As in a shell, a wildcard must not match a name that begins with a dot.
-            is_hidden = f"/{path}".count("/.") > f"/{pattern}".count("/.")
-            if not is_hidden and (checkpoint := self._read_match(path)):
+            if checkpoint := self._read_match(path):
                 by_name[checkpoint.name] = checkpoint
         return sorted(by_name.values(), key=_age_key, reverse=True)
 
@@ -146,6 +147,36 @@ class ScriptCheckpoints:
                 folder.write(base, read_unchanged(checkpoint.root, file, info, tick))
                 with folder.open(base) as copy:
                     os.utime(copy.fileno(), ns=(info.st_mtime_ns, info.st_mtime_ns))
+
+
+def _expand_pattern(folder: Path, parts: tuple[str, ...]) -> Iterator[Path]:
+    """Yield the paths below ``folder`` that match a pattern's parts. Some may not exist.
+
+    Raises OSError. ``Path.glob`` would find nothing in an outage, and the script would start over.
+    """
+    if not parts:
+        yield folder
+        return
+    part, rest = parts[0], parts[1:]
+    if not re.search(r"[*?[]", part):
+        yield from _expand_pattern(folder / part, rest)
+        return
+    try:
+        entries = list(os.scandir(folder))
+    except OSError as error:
+        if error.errno not in _NOTHING_TO_LIST:
+            raise
+        return
+    if part == "**":
+        yield from _expand_pattern(folder, rest)
+    for entry in entries:
+        # As in a shell, a wildcard must not match a name that begins with a dot.
+        if entry.name.startswith(".") and not part.startswith("."):
+            continue
+        if part != "**" and fnmatchcase(entry.name, part):
+            yield from _expand_pattern(folder / entry.name, rest)
+        elif part == "**" and entry.is_dir(follow_symlinks=False):
+            yield from _expand_pattern(folder / entry.name, parts)
 
 
 def _find_number(path: str, pattern: str) -> int | None:

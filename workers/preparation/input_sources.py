@@ -25,6 +25,7 @@ from workers.contract.group_spec import InputSpec
 from workers.files.outputs import read_manifest
 from workers.preparation.context import UnusableJob
 from workers.storage.folders import CHUNK, local_path, open_folder, read_small_file
+from workers.system.private_files import path_exists
 
 
 def walk_files(top: Path) -> Iterator[tuple[str, os.stat_result]]:
@@ -187,7 +188,7 @@ class _PathSource:
     def listing(self) -> InputListing:
         """Return the size and the version of each file. On a disk, the version is its mtime."""
         if self.in_place is not None:
-            files = walk_files(self.in_place) if self.in_place.exists() else ()
+            files = walk_files(self.in_place) if path_exists(self.in_place) else ()
             return {path: (info.st_size, _format_mtime(info.st_mtime)) for path, info in files}
         filesystem, top = self._remote
         try:

@@ -273,3 +273,15 @@ def is_same_file(path: Path, known: os.stat_result) -> bool:
         return os.path.samestat(path.stat(), known)
     except OSError:
         return False
+
+
+def path_exists(path: Path) -> bool:
+    """Return whether ``path`` exists. Raises OSError if we cannot tell.
+
+    ``Path.exists`` would take an outage or a lack of rights for a missing file.
+    """
+    try:
+        path.stat()
+    except FileNotFoundError, NotADirectoryError:
+        return False
+    return True

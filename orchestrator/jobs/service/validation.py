@@ -42,6 +42,7 @@ from orchestrator.storage.checkpoints import StoredCheckpoints
 from workers.contract.messages import Origin
 from workers.storage.folders import find_url_problem, local_path, open_folder
 from workers.system.background import BoundedExecutor
+from workers.system.private_files import path_exists
 
 CACHE_S = 5.0  # so that a burst of submits reads the nodes once
 
@@ -182,7 +183,7 @@ class InputChecks:
         on_shared_disk = storage is not None and (
             _find_device(path) == _find_device(storage) != _find_device(Path("/"))
         )
-        return not path.exists() and (self._one_machine or on_shared_disk)
+        return not path_exists(path) and (self._one_machine or on_shared_disk)
 
 
 def _require_awaited(wanted: JobOutput, job: Job, spec: JobSpec) -> JobOutput:

@@ -1,5 +1,6 @@
 """``restart.resume`` starts a script from its newest checkpoint."""
 
+import errno
 import io
 import os
 import zipfile
@@ -58,6 +59,15 @@ class Script:
 def test_every_truncation_of_a_known_file_format_is_detected(name: str, data: bytes) -> None:
     assert is_complete_file(io.BytesIO(data), name)
     assert {is_complete_file(io.BytesIO(data[:size]), name) for size in range(4, len(data))} == {False}
+
+
+def test_a_folder_that_cannot_be_listed_does_not_count_as_empty(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    script = Script(tmp_path, "out/*.pt")
+    script.save({"out/1.pt": ZIP})
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "scandir", Mock(side_effect=OSError(errno.EIO, "Input/output error")))
+        with pytest.raises(OSError, match="Input/output error"):
+            script.start()
 
 
 @pytest.mark.parametrize(

@@ -1,6 +1,7 @@
 """Nodes get inputs from real folders and a real S3 server. Each test is a way in which a job could train on the wrong data."""
 
 import asyncio
+import errno
 import json
 import os
 import shutil
@@ -196,6 +197,21 @@ def test_a_missing_path_is_the_users_error_unless_another_node_has_seen_it(new_n
     shutil.rmtree(tmp_path / "data")
     with pytest.raises(CannotPrepare, match="mount it") as raised:
         new_node().prepare(given)
+    assert not isinstance(raised.value, UnusableJob)
+
+
+def test_a_path_on_a_failing_disk_does_not_count_as_missing(
+    new_node: Callable[[], Node], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def stat(path: Any, **options: Any) -> os.stat_result:
+        if str(path) == data:
+            raise OSError(errno.EIO, "Input/output error")
+        return real_stat(path, **options)
+
+    data, real_stat = write_files(str(tmp_path / "data")), os.stat
+    monkeypatch.setattr(os, "stat", stat)
+    with pytest.raises(CannotPrepare, match="Input/output error") as raised:
+        new_node().prepare(job_with_input(tmp_path, data))
     assert not isinstance(raised.value, UnusableJob)
 
 

@@ -40,7 +40,7 @@ from workers.health.checks.known_results import (
 )
 from workers.preparation.runtime import NODE_RUNTIME
 from workers.storage.folders import local_path, open_folder
-from workers.system.private_files import make_private
+from workers.system.private_files import make_private, path_exists
 from workers.system.processes import SHM, TMP
 
 
@@ -153,7 +153,7 @@ def check_storage_io(options: CheckOptions) -> CheckOutput:
     if not options.storage:
         return {"status": CheckStatus.SKIPPED, "message": "there is no storage"}
     path = local_path(options.storage)
-    if path is not None and not path.is_dir():  # writing would create it on the node's own disk
+    if path is not None and not path_exists(path):  # writing would create it on the node's own disk
         raise CheckFailedError(f"{path} does not exist on this node; mount the storage there")
     name = f"check-{uuid.uuid4().hex}"
     data = os.urandom(MB)
