@@ -1,6 +1,7 @@
 """A training that is built to be bound by one thing. Arguments: that thing, the data source, and options. Sleeps stand for work."""
 
 import contextlib
+import multiprocessing
 import os
 import sys
 import time
@@ -11,6 +12,8 @@ from torch.utils.data import DataLoader
 
 import keepstep
 from keepstep.data import Batches, timed
+
+multiprocessing.set_start_method("fork")  # other kinds of workers would run this file again
 
 bound, source, *options = os.environ.get("ARGS", "").split() or sys.argv[1:]
 STEPS = 22

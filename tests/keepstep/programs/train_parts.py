@@ -8,6 +8,7 @@ the loader (``batches``: under Batches, ``stateful``: torchdata's,
 """
 
 import hashlib
+import multiprocessing
 import os
 import random
 import signal
@@ -24,6 +25,8 @@ from torch.optim.swa_utils import AveragedModel, get_ema_multi_avg_fn
 from torch.utils.data import Dataset, Subset
 
 import keepstep
+
+multiprocessing.set_start_method("fork")  # other kinds of workers would run this file again
 
 STEPS, CALLS, LOADER, *FAULTS = os.environ["ARGS"].split()
 WINDOW = 1 if CALLS == "single" else 3

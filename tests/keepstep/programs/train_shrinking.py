@@ -5,6 +5,7 @@ Each rank appends [step, generation, ranks, samples] to ``batches``. Rank 0 appe
 """
 
 import json
+import multiprocessing
 import os
 import signal
 import sys
@@ -16,6 +17,8 @@ from torch import nn
 from torch.distributed.fsdp import FSDPModule, fully_shard
 from torch.distributed.tensor import DTensor
 from torch.utils.data import DataLoader, IterableDataset, WeightedRandomSampler
+
+multiprocessing.set_start_method("fork")  # other kinds of workers would run this file again
 
 library, sharding, *options = sys.argv[1:]
 NUMBERS = {name: int(value) for name, _, value in (option.partition(":") for option in options) if value}

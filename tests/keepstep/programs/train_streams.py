@@ -3,6 +3,7 @@
 Each sample that is read adds a byte to the file ``reads``. ``kill:N`` ends all ranks during the step after step N.
 """
 
+import multiprocessing
 import os
 import signal
 import sys
@@ -13,6 +14,8 @@ from torchdata.stateful_dataloader import StatefulDataLoader
 
 import keepstep
 from keepstep.patches.pytorch import STATEFUL_LOADER
+
+multiprocessing.set_start_method("fork")  # other kinds of workers would run this file again
 
 STEPS, LIBRARY, *OPTIONS = int(sys.argv[1]), *sys.argv[2:]
 ROWS, BATCH, WORKERS = 6001 if LIBRARY == "trl" else 601, 12, 2 if "workers" in OPTIONS else 0

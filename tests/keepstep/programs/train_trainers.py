@@ -5,6 +5,7 @@ ARGS: the library, then options. ``kill:N`` kills the ranks right after step N, 
 
 import copy
 import hashlib
+import multiprocessing
 import os
 import random
 import signal
@@ -23,6 +24,8 @@ from transformers import EarlyStoppingCallback, Trainer, TrainerCallback, Traini
 import keepstep.lightning
 import keepstep.run.api
 import keepstep.transformers
+
+multiprocessing.set_start_method("fork")  # other kinds of workers would run this file again
 
 library, *options = os.environ["ARGS"].split()
 L = pytorch_lightning if "old_name" in options else lightning.pytorch

@@ -60,16 +60,18 @@ class Samples(torch.utils.data.Dataset):
 
     def __getitem__(self, index):
         if index == 50:
-            print("at 50", flush=True)
+            print("at 50 in", os.getpid(), flush=True)
             {does}
         return torch.zeros(1)
 
-for batch in torch.utils.data.DataLoader(Samples(), num_workers=2):
-    pass
+if __name__ == "__main__":
+    for batch in torch.utils.data.DataLoader(Samples(), num_workers=2, multiprocessing_context="{method}"):
+        pass
 """
 
 
 @pytest.mark.exhaustive
+@pytest.mark.parametrize("method", ["fork", "forkserver"])
 @pytest.mark.parametrize(
     ("does", "why"),
     [
@@ -77,17 +79,18 @@ for batch in torch.utils.data.DataLoader(Samples(), num_workers=2):
         ("os.kill(os.getpid(), signal.SIGSTOP)", "which is stopped (SIGSTOP)"),
     ],
 )
-async def test_a_data_loader_process_that_hangs_is_named_and_ends_with_its_rank(tmp_path: Path, does: str, why: str) -> None:
-    async with ranked(tmp_path, LOADER.format(does=does)) as one:
+async def test_a_data_loader_process_that_hangs_is_named_and_ends_with_its_rank(tmp_path: Path, does: str, why: str, method: str) -> None:
+    async with ranked(tmp_path, LOADER.format(does=does, method=method)) as one:
         await one.until(lambda: "at 50" in one.log(0))
         children = list_descendants(one.ranks.pids()[0])
+        hung = one.log(0).split()[-1]
         for _ in range(100):
             (found,) = await asyncio.to_thread(take_stacks, one.ranks.pids())
             verdict = judge_hang(one.ranks.reports(), {0: found}, GroupSilence(12.0, 0.0, 10.0, "timeouts.hang_s"))
             if why in verdict.evidence:
                 break
         await one.ranks.stop(0)
-    assert f"it waits for its data loader process {children[0]}" in verdict.evidence
+    assert f"it waits for its data loader process {hung}" in verdict.evidence
     assert why in verdict.evidence
-    assert len(children) == 2
+    assert int(hung) in children
     assert all(wait_end(pid) or not is_alive(pid) for pid in children)
