@@ -35,6 +35,11 @@ COLLECTIVE_FRAMES = (
 )
 LOADER_FRAMES = ("(torch/utils/data/dataloader.py",)
 IDLE_LOADER_FRAMES = ("(multiprocessing/queues.py",)  # an idle worker
+# The processes that multiprocessing keeps beside workers that are not forks.
+HELPER_FRAMES = (
+    "main (multiprocessing/forkserver.py",
+    "main (multiprocessing/resource_tracker.py",
+)
 INNERMOST = 8  # frames that show what a process is doing
 # Worth naming in a message.
 NAMED = frozenset({KernelWait.LOCK, KernelWait.FILE, KernelWait.SIGNAL, KernelWait.PROCESS})
@@ -140,8 +145,9 @@ def classify_activity(
 
 
 def _is_idle_worker(process: ProcessStack) -> bool:
-    """Return whether a worker process of a data loader waits for work."""
-    return _has_frame(process.frames[:INNERMOST], IDLE_LOADER_FRAMES)
+    """Return whether a process of a data loader waits for work."""
+    is_helper = _has_frame(process.frames[:2], HELPER_FRAMES)
+    return is_helper or _has_frame(process.frames[:INNERMOST], IDLE_LOADER_FRAMES)
 
 
 def _are_all_stuck(processes: Sequence[ProcessStack], counts_file_waits: bool) -> bool:
