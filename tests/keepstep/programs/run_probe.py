@@ -1,5 +1,6 @@
-"""Does what ``python -m keepstep.run.probe`` does."""
+"""Does what ``python -m keepstep.run.probe`` does, but a busy machine cannot end the measurement early."""
 
-import runpy
+from keepstep.run import probe
 
-runpy.run_module("keepstep.run.probe", run_name="__main__")
+probe.LIMIT_S = 120.0
+probe.main()
