@@ -48,7 +48,7 @@ _SEEKABLE_OPERATIONS = {"ExamplesIterable", "SelectColumnsIterable"} | {
 }
 _SHUFFLE_OPERATIONS = {"BufferShuffledExamplesIterable", "InterleavedShardsExamplesIterable"}
 # The versions of datasets that shuffle in rounds, as far as we have tested.
-_KNOWN_SHUFFLE_VERSIONS = ("5.1.", "5.2.")
+_KNOWN_SHUFFLE_VERSIONS = ("5.1.", "5.2.", "5.3.")
 OTHER_SAMPLES_WARNING = (
     "The stream of {name} gave other samples than before the restart, "
     "so some may now be skipped or repeated. "

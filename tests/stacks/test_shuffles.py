@@ -120,7 +120,7 @@ def test_a_position_is_ignored_after_the_library_has_read_on(capsys: pytest.Capt
 def test_workers_seek_in_their_own_shards(capfd: pytest.CaptureFixture[str], in_tables: bool) -> None:
     def loader() -> Any:
         stream = datasets.Dataset.from_dict({"n": range(800)}).to_iterable_dataset(4) if in_tables else generator_stream([200] * 4)
-        stream = OPERATIONS["map"](stream.shuffle(seed=1, buffer_size=20))
+        stream = stream.shuffle(seed=1, buffer_size=20).map(dict)  # a lambda could not be sent to the workers
         return StatefulDataLoader(ExactStream(stream), 10, collate_fn=list, num_workers=2)
 
     list(islice(before := loader(), 51))
