@@ -4,6 +4,7 @@ import os
 import sys
 from collections.abc import Iterator
 from contextlib import closing
+from importlib.metadata import version
 from pathlib import Path
 
 import pytest
@@ -155,6 +156,8 @@ def simulated(tmp_path_factory: pytest.TempPathFactory) -> Iterator[WarmLauncher
     "options", ["transformers fsdp1", "transformers fsdp2", "accelerate fsdp2", "trl fsdp2", "trl fsdp1 dpo", "trl fsdp2 dpo syncs"]
 )
 def test_fsdp_resumes_exactly_on_the_simulated_device(simulated: WarmLauncher, shm: Path, tmp_path: Path, options: str) -> None:
+    if "syncs" in options and version("trl").startswith("1.21."):
+        pytest.skip("this TRL cannot update a reference model under FSDP2, also outside of a job")
     ShardedRuns(simulated, shm, tmp_path, "train_sharded_trainers.py").assert_exact(options, resume_step_by_kill_step(options))
 
 

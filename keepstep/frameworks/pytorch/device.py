@@ -91,7 +91,7 @@ def check_at_first_use() -> None:
         # the hook checks nothing and stays in place, so that the ranks inherit it.
         if read_gpu_assignment() is not None:
             # For another accelerator, the answer about CUDA says nothing.
-            if has_cuda or accelerator_type() is None:
+            if accelerator_type() in (None, "cuda"):
                 require_gpus("PyTorch", int(count_or_false), _explain_missing_gpus)
             undo.close()  # check only once
         return count_or_false

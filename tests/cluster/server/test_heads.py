@@ -77,6 +77,9 @@ def kill_head(server: Server) -> float:
     return time.time()
 
 
+EXISTING_TOKEN = {"RAY_AUTH_TOKEN": "0" * 64}  # Ray demands one by default
+
+
 class ExistingRay:
     """A Ray cluster of one node as an operator starts it with `ray start --head`, always at the same address."""
 
@@ -96,7 +99,7 @@ class ExistingRay:
         command = [sys.executable, "-m", "ray.scripts.scripts", "start", "--head", "--num-cpus=4"]
         command += [f"--port={self.port}", f"--temp-dir={self.folder}/{self._starts}", "--include-dashboard=false"]
         command += ["--disable-usage-stats", f"--object-store-memory={80 << 20}"]
-        environment = own | {"KS_TEST_RAY": str(self.folder), "SPT_NOENV": "1"}
+        environment = own | EXISTING_TOKEN | {"KS_TEST_RAY": str(self.folder), "SPT_NOENV": "1"}
         done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=90, check=False)
         assert done.returncode == 0, done.stdout + done.stderr
 
@@ -136,7 +139,7 @@ def existing_ray() -> Iterator[ExistingRay]:
 
 @pytest.fixture
 def joined_server(existing_ray: ExistingRay, tmp_path: Path) -> Iterator[Server]:
-    with running_server(tmp_path / "state", KEEPSTEP_RAY_ADDRESS=existing_ray.address) as server:
+    with running_server(tmp_path / "state", KEEPSTEP_RAY_ADDRESS=existing_ray.address, **EXISTING_TOKEN) as server:
         yield server
 
 
