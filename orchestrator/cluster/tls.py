@@ -17,6 +17,10 @@ from workers.system.unix_users import TURN_ON_TLS
 
 HANDSHAKE_S = 5.0
 MIN_TOKEN_LENGTH = 32  # a certificate lets everyone test guesses offline
+_SET_TOKEN = (
+    f"Set RAY_AUTH_MODE=token and the same {TOKEN} on all machines. "
+    "`openssl rand -hex 32` makes one"
+)
 _HOST_MISMATCHES = (62, 64)  # X509_V_ERR_HOSTNAME_MISMATCH, X509_V_ERR_IP_ADDRESS_MISMATCH
 
 
@@ -49,6 +53,12 @@ def prepare_process(
         _check_head_certificate(head, path)
 
 
+def check_token() -> None:
+    """Raise Unavailable if Ray demands a token that this process lacks. Ray would abort."""
+    if is_token_required():
+        _read_token()
+
+
 def check_certificates_for_unix_user() -> None:
     """Raise Unavailable if Ray uses an operator's certificates instead of KeepStep's.
 
@@ -68,22 +78,22 @@ def lacks_tls(head: str) -> bool:
     return _is_plain_answer(_try_handshake(head, ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)))
 
 
+def _read_token() -> str:
+    try:
+        return read_token()
+    except OSError as error:
+        raise Unavailable(f"ray: cannot read the token: {error}. {_SET_TOKEN}") from error
+
+
 def _read_strong_token() -> str:
     """Return Ray's token. Raises Unavailable if it is missing, unreadable or too short.
 
     The certificates derive from the token, so anyone who sees one can test guesses offline.
     """
-    remedy = (
-        f"Set RAY_AUTH_MODE=token and the same {TOKEN} on all machines. "
-        "`openssl rand -hex 32` makes one"
-    )
-    try:
-        token = read_token() if is_token_required() else ""
-    except OSError as error:
-        raise Unavailable(f"ray: cannot read the token: {error}. {remedy}") from error
+    token = _read_token() if is_token_required() else ""
     if len(token) < MIN_TOKEN_LENGTH:
         raise Unavailable(
-            f"ray: RAY_USE_TLS needs a token of at least {MIN_TOKEN_LENGTH} characters. {remedy}"
+            f"ray: RAY_USE_TLS needs a token of at least {MIN_TOKEN_LENGTH} characters. {_SET_TOKEN}"
         )
     return token
 

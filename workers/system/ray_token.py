@@ -12,7 +12,7 @@ TOKEN_FILE = "RAY_AUTH_TOKEN_PATH"
 
 
 def is_token_required() -> bool:
-    return os.environ.get("RAY_AUTH_MODE") == "token"
+    return os.environ.get("RAY_AUTH_MODE", "token") == "token"
 
 
 def find_token_file() -> Path | None:

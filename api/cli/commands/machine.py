@@ -134,8 +134,8 @@ def head(
     others.
 
     This runs the head of a Ray cluster. On SIGTERM or Ctrl-C, all jobs save before it stops. Set
-    RAY_USE_TLS=1, RAY_AUTH_MODE=token and the same RAY_AUTH_TOKEN on all machines, or everyone in
-    the network can run programs on them.
+    the same RAY_AUTH_TOKEN on all machines. Also set RAY_USE_TLS=1, or everyone who can read the
+    network can run programs on them.
     """
     from orchestrator.cluster.processes.ray_node import MachineOptions, NodeOptions
 

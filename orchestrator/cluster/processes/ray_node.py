@@ -220,6 +220,7 @@ def run_ray_node(
     dead_processes = []
     with _prepare_ray_folder(options.ray_folder) as temp_dir:
         pem = temp_dir.with_name("worker.pem" if options.head else "head.pem")
+        tls.check_token()
         tls.prepare_process(options.head, options.machine.address, pem)
         node = _start_node(options, temp_dir)
         try:

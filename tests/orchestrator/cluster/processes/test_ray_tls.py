@@ -97,6 +97,11 @@ def test_no_certificate_comes_from_a_weak_token(setting: dict[str, str]) -> None
         tls.prepare_process(None)
 
 
+def test_a_node_without_a_token_is_told_how_to_make_one(tmp_path: Path) -> None:
+    with mock.patch.dict(os.environ, HOME=str(tmp_path), clear=True), pytest.raises(Unavailable, match="openssl rand"):
+        tls.check_token()
+
+
 def test_an_operators_own_certificates_stay() -> None:
     os.environ["RAY_TLS_CA_CERT"] = "/etc/ca.pem"
     tls.prepare_process("127.0.0.1:1")
