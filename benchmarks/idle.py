@@ -7,6 +7,7 @@ out, so we also compare with only its raylets and its GCS. With ``--against``, a
 
 import argparse
 import os
+import secrets
 import statistics
 import tempfile
 import time
@@ -56,6 +57,7 @@ def bare_ray(home: Path) -> Iterator[None]:
     # On loopback, without reports to Ray's makers, and with process titles that spare our mark
     env = environment() | {"RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0", "RAY_USAGE_STATS_ENABLED": "0", "SPT_NOENV": "1"}
     env["RAY_TMPDIR"] = str(home)
+    env["RAY_AUTH_TOKEN"] = secrets.token_hex(32)  # or Ray leaves one in the home folder
     with log.open("w") as output, program(str(SCRIPTS / "bare_ray.py"), str(NODES), env=env, output=output):
         wait_for(lambda: "Ray runtime started" in log.read_text(), START_LIMIT_S, "the start of Ray")
         yield
