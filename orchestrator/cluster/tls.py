@@ -93,7 +93,8 @@ def _read_strong_token() -> str:
     token = _read_token() if is_token_required() else ""
     if len(token) < MIN_TOKEN_LENGTH:
         raise Unavailable(
-            f"ray: RAY_USE_TLS needs a token of at least {MIN_TOKEN_LENGTH} characters. {_SET_TOKEN}"
+            f"ray: RAY_USE_TLS needs a token of at least {MIN_TOKEN_LENGTH} characters. "
+            + _SET_TOKEN
         )
     return token
 
