@@ -27,9 +27,9 @@ assert total == sum(range(run.steps))
 
 
 def another_python() -> tuple[int, Path]:
-    for minor in sorted({11, 12, 13} - {sys.version_info.minor}):
-        for found in filter(None, (*Path.home().glob(f".pyenv/versions/3.{minor}.*/bin/python3"), shutil.which(f"python3.{minor}"))):
-            if subprocess.run([found, "-V"], capture_output=True, check=False).returncode == 0:
+    for search_path in (os.defpath, None):  # other Unix users may be unable to read a Python in a home folder
+        for minor, found in ((minor, shutil.which(f"python3.{minor}", path=search_path)) for minor in (11, 12, 13, 15)):
+            if found and subprocess.run([found, "-V"], capture_output=True, check=False).returncode == 0:
                 return minor, Path(found)
     pytest.skip("needs a second version of Python")
 
