@@ -123,7 +123,8 @@ def test_only_a_small_login_form_is_read(server: Running) -> None:
     headers = {"Content-Type": "application/x-www-form-urlencoded"}
     assert server.http.post("/login", content=form, headers=headers).status_code == 303
     assert server.http.post("/login", content=f"x{form}", headers=headers).status_code == 413
-    assert server.http.post("/login", files={"token": ("file", form)}).status_code == 413
+    assert server.http.post("/login", files={"token": (None, form)}).status_code == 413
+    assert server.http.post("/login", files={"token": ("file", TOKEN)}).status_code == 400
 
 
 def test_open_gives_the_browser_a_private_file(server: Running, stranger: Visitor, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
