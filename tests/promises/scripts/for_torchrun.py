@@ -28,4 +28,5 @@ for epoch in range(finished_epochs, 3):
     if dist.get_rank() == 0:
         torch.save((epoch + 1, model.state_dict()), f"epoch-{epoch}.pt")
 witness.print_weights(model.parameters())
+del model  # PyTorch can deadlock at exit if DDP outlives its group of gloo
 dist.destroy_process_group()
