@@ -97,9 +97,12 @@ def test_no_certificate_comes_from_a_weak_token(setting: dict[str, str]) -> None
         tls.prepare_process(None)
 
 
-def test_a_node_without_a_token_is_told_how_to_make_one(tmp_path: Path) -> None:
-    with mock.patch.dict(os.environ, HOME=str(tmp_path), clear=True), pytest.raises(Unavailable, match="openssl rand"):
-        tls.check_token()
+@pytest.mark.slow
+def test_a_head_without_a_token_is_told_how_to_make_one(tmp_path: Path) -> None:
+    command = [Path(sys.executable).with_name("keepstep"), "head", "--address=127.0.0.1"]
+    done = subprocess.run(command, env={"HOME": str(tmp_path)}, capture_output=True, text=True, timeout=120, check=False)
+    assert done.returncode > 0
+    assert "`openssl rand -hex 32` makes one" in done.stderr
 
 
 def test_an_operators_own_certificates_stay() -> None:
