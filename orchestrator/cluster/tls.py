@@ -54,7 +54,7 @@ def prepare_process(
 
 
 def check_token() -> None:
-    """Raise Unavailable if Ray demands a token that this process lacks. Ray would abort."""
+    """Raise Unavailable if Ray demands a token that this process lacks. Ray would not start."""
     if is_token_required():
         _read_token()
 
