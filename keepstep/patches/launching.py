@@ -26,6 +26,11 @@ EXIT_CODE = LibraryPatch(
     "see the exit code of a training below a shell script",
     {"sys": "exit _getframe", "os": "_exit", "builtins": "exit quit"},
 )
+SEMAPHORE_NAMES = LibraryPatch(
+    "python.semaphore_names",
+    "remove the semaphores that killed ranks leave in /dev/shm",
+    {"Process": "_config"},
+)
 TORCH_STARTED = LibraryPatch(
     "torch.started_device",
     "see that an import has started PyTorch's accelerator",

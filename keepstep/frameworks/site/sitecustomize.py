@@ -17,6 +17,7 @@ if TYPE_CHECKING:
 FOLDER = os.path.dirname(os.path.abspath(__file__))
 CALLBACKS_VARIABLE = "KEEPSTEP_CALLBACKS"  # "0": no trainer gets KeepStep's callback unasked
 FOLDER_VARIABLE = "KEEPSTEP_SITE"
+JOB_VARIABLE = "KEEPSTEP_JOB_ID"
 PYTHON_VARIABLE = "KEEPSTEP_PYTHON"  # the job's own interpreter
 SEED_VARIABLE = "KEEPSTEP_SEED"
 # The version tag of the job's own interpreter, a colon, and the folder that has its NumPy.
@@ -100,7 +101,8 @@ HOOKS = {
         "keepstep.integrations.lightning.csv_logs:hook_csv_logger", _SAME_RUN
     ),
 }
-_WATCHED = {**SEED_FUNCTIONS, **HOOKS}
+_MULTIPROCESSING = "multiprocessing.process"
+_WATCHED = [*SEED_FUNCTIONS, *HOOKS, _MULTIPROCESSING]
 _OLDEST_PYTHON = (3, 10)
 _STEP_DOWN = """import sys
 from keepstep.protocol.report import ProtectionLevel, ProtectionReport
@@ -138,6 +140,10 @@ def _prepare_library(name: str, library: "Any") -> None:
             set_seed(int(os.environ[SEED_VARIABLE]))
     if name in HOOKS:
         _run_hook(HOOKS[name], library)
+    if name == _MULTIPROCESSING and JOB_VARIABLE in os.environ:
+        # A killed rank leaves its loader's semaphores in /dev/shm. When the job leaves a node,
+        # KeepStep removes the files there that have the job's id in their name.
+        library.current_process()._config["semprefix"] = f"/{os.environ[JOB_VARIABLE]}"
 
 
 def _run_hook(hook: LibraryHook, library: "Any") -> None:

@@ -2,6 +2,7 @@
 
 import os
 import sys
+from base64 import b32encode
 from collections.abc import Callable
 from pathlib import Path
 
@@ -11,6 +12,7 @@ from keepstep.launcher.command.program import parse_python
 from keepstep.protocol.status_page import StatusPage
 from keepstep.run.errors import TRACEBACK_BYTES
 from tests.keepstep.launcher.launcher_process import LauncherProcess
+from workers.system.processes import remove_folders
 
 
 @pytest.mark.parametrize(
@@ -82,6 +84,24 @@ def test_an_exception_in_a_child_that_the_script_forked_is_not_the_ranks(launche
     assert (code, printed.splitlines()[-2:]) == (0, ["ValueError: of the child", "1"])
     assert launcher.error() is None
     assert StatusPage.open(launcher.shm / f"board-{launcher.next - 1}").read().failed_at is None
+
+
+KILLED_WITH_A_LOCK = """
+import multiprocessing, os, signal
+lock = multiprocessing.get_context("forkserver").Lock()
+print(f"/dev/shm/sem.{lock._semlock.name[1:]}", flush=True)
+os.killpg(0, signal.SIGKILL)
+"""
+
+
+@pytest.mark.parametrize("command", [["python", "lock.py"], ["env", sys.executable, "lock.py"]], ids=["forked", "new interpreter"])
+def test_the_semaphores_of_a_killed_rank_go_with_its_job(launch: Callable[..., LauncherProcess], command: list[str]) -> None:
+    job_id = "job-" + b32encode(os.urandom(8)).decode().lower()[:12]
+    _, printed = launch(command, files={"lock.py": KILLED_WITH_A_LOCK}).run(KEEPSTEP_JOB_ID=job_id)
+    semaphore = Path(printed.strip())
+    assert semaphore.exists()
+    remove_folders(f"{job_id}.1")
+    assert not semaphore.exists()
 
 
 def test_an_interrupt_is_recognized(launcher: LauncherProcess) -> None:
