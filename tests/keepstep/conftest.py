@@ -1,5 +1,6 @@
 """A folder for the snapshots and status pages of a few ranks, as an agent and the ranks would leave them."""
 
+import multiprocessing
 import os
 import shutil
 import tempfile
@@ -10,6 +11,9 @@ from pathlib import Path
 import pytest
 
 from tests.keepstep.warm import WarmLauncher
+
+# Otherwise each worker of each loader would import PyTorch again, which takes seconds.
+multiprocessing.set_forkserver_preload(["torch"])
 
 
 @pytest.fixture
