@@ -1,5 +1,6 @@
 """A DDP script that knows nothing of KeepStep. It saves after each epoch, and resumes from the file in its argument."""
 
+import os
 import sys
 
 import torch
@@ -28,5 +29,6 @@ for epoch in range(finished_epochs, 3):
     if dist.get_rank() == 0:
         torch.save((epoch + 1, model.state_dict()), f"epoch-{epoch}.pt")
 witness.print_weights(model.parameters())
-del model  # PyTorch can deadlock at exit if DDP outlives its group of gloo
+if "NOTES" not in os.environ:
+    del model  # a bare run can deadlock at exit if DDP outlives its group of gloo. A job must not
 dist.destroy_process_group()
