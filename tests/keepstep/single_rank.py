@@ -1,5 +1,6 @@
 """Stands in for the cluster around one rank of ``tests/promises/scripts``, so that a kill and a resume take a second."""
 
+import os
 import signal
 from dataclasses import dataclass
 from pathlib import Path
@@ -11,7 +12,7 @@ from tests.keepstep.frameworks.exact_resume import newest_complete_step
 from tests.keepstep.warm import WarmLauncher
 from tests.promises.bare import SCRIPTS, find_weights
 
-JOB_ID = "job-single"
+JOB_ID = f"job-{os.getpid()}"
 
 
 @dataclass(frozen=True)
@@ -43,6 +44,8 @@ class SingleRank:
         if kill_at:
             (notes / f"die-{kill_at}").touch()
             self.launcher.run(self.shm, 1, f"{SCRIPTS}/{command}", [-signal.SIGKILL], **env)
+            for semaphore in Path("/dev/shm").glob(f"sem.{JOB_ID}-*"):  # as a node does after a job
+                semaphore.unlink()
             restore = {"step": newest_complete_step(self.shm, 1) - 1, "source": "memory"}
         self.launcher.run(self.shm, 1, f"{SCRIPTS}/{command}", [0], restore, **env)
         steps = list(map(int, (notes / "steps-0").read_text().split()))
