@@ -37,12 +37,7 @@ from keepstep.frameworks.pytorch.device import (
     set_torch_random_state,
 )
 from keepstep.frameworks.pytorch.measurements import TorchQueue
-from keepstep.frameworks.pytorch.process_groups import (
-    create_group,
-    lift_timeouts,
-    wait_for_gloo_threads,
-    watch_collectives,
-)
+from keepstep.frameworks.pytorch.process_groups import create_group, lift_timeouts, watch_collectives
 from keepstep.frameworks.pytorch.state.deepspeed import (
     DeepSpeedState,
     find_engine_state,
@@ -609,8 +604,6 @@ class TorchAdapter(FrameworkAdapter):
             self.timing.close()
         if self._has_created_group and dist.is_initialized():
             dist.destroy_process_group()
-        # A thread of gloo that is still busy when Python shuts down would abort the process.
-        wait_for_gloo_threads()
 
     def _find_shared_weight_names(self, module: torch.nn.Module) -> frozenset[str]:
         """Return the names of the module's parameters that are equal on all ranks."""

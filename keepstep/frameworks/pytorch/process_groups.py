@@ -12,6 +12,7 @@ first. Scripts without ``keepstep.start`` report no steps and keep theirs.
 
 from __future__ import annotations
 
+import atexit
 import contextlib
 import inspect
 import os
@@ -150,11 +151,11 @@ GLOO_POLL_S = 0.002
 GLOO_LIMIT_S = 2.0
 
 
-def wait_for_gloo_threads() -> None:
+def _wait_for_gloo_threads() -> None:
     """Release the GIL until gloo's threads sleep, at most for GLOO_LIMIT_S.
 
     After a collective, such a thread frees the tensors, and needs the GIL to do so. If Python is
-    shutting down by then, the process aborts with "terminate called without an active exception".
+    shutting down by then, the process aborts, or hangs from Python 3.14 on.
     ``destroy_process_group`` does not wait for the threads while a model still uses the group.
     """
     deadline = time.monotonic() + GLOO_LIMIT_S
@@ -250,8 +251,10 @@ def _guard_groups() -> None:
 def _install_hooks() -> None:
     """Install all our hooks in PyTorch. One that does not fit this version only gives a warning.
 
-    They check that the rank has its GPUs, guard new process groups, and count optimizer updates.
+    They check that the rank has its GPUs, guard new process groups, count optimizer updates, and
+    let gloo finish before the process ends.
     """
+    atexit.register(_wait_for_gloo_threads)  # runs after all handlers that are registered later
     MISSING_GPUS.attempt(check_at_first_use)
     try:
         _guard_groups()

@@ -9,8 +9,8 @@ from tests.keepstep.warm import WarmLauncher
 
 
 @pytest.mark.exhaustive
-def test_late_threads_do_not_abort_the_exit(warm: WarmLauncher) -> None:
-    """Without the wait, about a third of these runs abort."""
+def test_late_threads_do_not_disturb_the_exit(warm: WarmLauncher) -> None:
+    """Without the wait, some of these runs hang or abort."""
     with subprocess.Popen([sys.executable, "-c", "while True: pass"]) as busy:
         try:
             for _ in range(20):
