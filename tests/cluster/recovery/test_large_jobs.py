@@ -98,7 +98,7 @@ def test_damaged_or_lost_snapshots_fall_back_to_a_peer_or_to_storage(tmp_path: P
         kill_nodes_of(job, 1)
 
     with running_server(tmp_path, nodes=6) as server:
-        job = start_sharded_job(server, 4, 100, checkpoint={"snapshot_every_steps": 1, "every_steps": 10})
+        job = start_sharded_job(server, 4, 100, checkpoint={"snapshot_every_steps": 1, "every_steps": 10, "every_seconds": None})
         assert restore_source_after(job, damage_a_slot) == "peer"
         assert restore_source_after(job, damage_parity) == "storage"
         assert restore_source_after(job, partial(kill_nodes_of, job, 1, 2)) == "storage"
