@@ -37,7 +37,11 @@ from keepstep.frameworks.pytorch.device import (
     set_torch_random_state,
 )
 from keepstep.frameworks.pytorch.measurements import TorchQueue
-from keepstep.frameworks.pytorch.process_groups import create_group, lift_timeouts, watch_collectives
+from keepstep.frameworks.pytorch.process_groups import (
+    create_group,
+    lift_timeouts,
+    watch_collectives,
+)
 from keepstep.frameworks.pytorch.state.deepspeed import (
     DeepSpeedState,
     find_engine_state,
