@@ -141,13 +141,24 @@ def _prepare_interpreter() -> None:
     install_drill_handlers()  # for faults that a user injects on purpose
     set_library_ranks()  # the preloaded libraries were imported without a rank
     repeat_failures()  # warn in this rank's log about patches that failed in the launcher
-    # The launcher has called ``gc.freeze``. At exit, triton would list frozen objects as leaks.
-    if "triton" in sys.modules:
+    # The launcher has called ``gc.freeze``. Undoing that costs seconds, so do it only if we must.
+    if _triton_reports_leaks():
         atexit.register(gc.unfreeze)
     sitecustomize.install_hooks()
     # A trial is a short run in a study. Its seed also goes to TensorFlow, through Keras.
     if "KEEPSTEP_TRIAL" in os.environ:
         seed_libraries(json.loads(os.environ["KEEPSTEP_TRIAL"])["seed"])
+
+
+def _triton_reports_leaks() -> bool:
+    """Whether a preloaded triton would list frozen objects as leaks at the exit.
+
+    Its bindings do so if they are built with nanobind, as in triton 3.9.
+    """
+    bindings = sys.modules.get("triton._C.libtriton")
+    if bindings is None:
+        return False
+    return any(type(member).__module__ == "nanobind" for member in vars(bindings).values())
 
 
 def _watch_imports(

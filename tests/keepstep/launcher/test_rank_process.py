@@ -4,6 +4,7 @@ import os
 import sys
 from base64 import b32encode
 from collections.abc import Callable
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -102,6 +103,24 @@ def test_the_semaphores_of_a_killed_rank_go_with_its_job(launch: Callable[..., L
     assert semaphore.exists()
     remove_folders(f"{job_id}.1")
     assert not semaphore.exists()
+
+
+REPORTS_AFTER_EXIT_HANDLERS = """
+import gc, os
+
+class Witness:
+    def __del__(self, write=os.write, count_frozen=gc.get_freeze_count):
+        write(1, b"spared" if count_frozen() else b"collected")
+
+witness = Witness()
+"""
+
+
+@pytest.mark.slow
+def test_a_ranks_exit_collects_no_garbage_of_preloaded_libraries(tmp_path: Path) -> None:
+    """That takes seconds, which a recovery from an exception must wait for."""
+    with closing(LauncherProcess(tmp_path, ["python", "end.py"], {"end.py": REPORTS_AFTER_EXIT_HANDLERS}, "pytorch")) as launcher:
+        assert launcher.run() == (0, "spared")
 
 
 def test_an_interrupt_is_recognized(launcher: LauncherProcess) -> None:
