@@ -60,7 +60,7 @@ class Samples(torch.utils.data.Dataset):
 
     def __getitem__(self, index):
         if index == 50:
-            print("at 50 in", os.getpid(), flush=True)
+            os.write(1, b"at 50 in %d\\n" % os.getpid())  # in one piece, because the test may read at any time
             {does}
         return torch.zeros(1)
 
