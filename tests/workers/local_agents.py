@@ -9,6 +9,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from orchestrator.jobs.service.submission import new_job_id
 from tests.workers.make import NO_RESTORE, change_group, spec
 from workers.agent.actor import Agent
 from workers.contract.agent_messages import LaunchOrder, RestoreOrder
@@ -46,7 +47,7 @@ while True:
 def local_spec(storage: Path, nodes: int = 1, **changes: Any) -> GroupSpec:
     """Return the spec of a job that runs train.py on this machine and takes a snapshot at every step."""
     fields: dict[str, Any] = {
-        "job_id": f"job-test-{time.monotonic_ns()}",
+        "job_id": new_job_id(),
         "framework": "plain",
         "strategy": None,
         "command": ("python", "train.py"),

@@ -2,12 +2,12 @@
 
 import asyncio
 import contextlib
-import uuid
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path
 from typing import Any
 
 from keepstep.protocol.report import Source
+from orchestrator.jobs.service.submission import new_job_id
 from tests.workers.make import spec
 from workers.agent.node_context import NodeContext
 from workers.agent.ranks.job_environment import JobEnvironment
@@ -31,7 +31,7 @@ class LocalRanks:
         for folder in (self.shm, self.work):
             folder.mkdir(exist_ok=True)
         (self.work / "case.py").write_text(script)
-        fields = {"framework": "plain", "strategy": None, "command": ("python", "case.py"), "job_id": f"job-{uuid.uuid4().hex[:12]}"}
+        fields = {"framework": "plain", "strategy": None, "command": ("python", "case.py"), "job_id": new_job_id()}
         made = spec(nodes=1, processes_per_node=ranks, storage_url=str(home / "storage"), **fields | changes)
         place = node_mark(made.key, 0, "tests")
         make_folders(place)

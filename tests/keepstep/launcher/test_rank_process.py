@@ -2,7 +2,6 @@
 
 import os
 import sys
-from base64 import b32encode
 from collections.abc import Callable
 from contextlib import closing
 from pathlib import Path
@@ -12,6 +11,7 @@ import pytest
 from keepstep.launcher.command.program import parse_python
 from keepstep.protocol.status_page import StatusPage
 from keepstep.run.errors import TRACEBACK_BYTES
+from orchestrator.jobs.service.submission import new_job_id
 from tests.keepstep.launcher.launcher_process import LauncherProcess
 from workers.system.processes import remove_folders
 
@@ -97,7 +97,7 @@ os.killpg(0, signal.SIGKILL)
 
 @pytest.mark.parametrize("command", [["python", "lock.py"], ["env", sys.executable, "lock.py"]], ids=["forked", "new interpreter"])
 def test_the_semaphores_of_a_killed_rank_go_with_its_job(launch: Callable[..., LauncherProcess], command: list[str]) -> None:
-    job_id = "job-" + b32encode(os.urandom(8)).decode().lower()[:12]
+    job_id = new_job_id()
     _, printed = launch(command, files={"lock.py": KILLED_WITH_A_LOCK}).run(KEEPSTEP_JOB_ID=job_id)
     semaphore = Path(printed.strip())
     assert semaphore.exists()
