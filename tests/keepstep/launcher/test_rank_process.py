@@ -4,6 +4,7 @@ import os
 import sys
 from collections.abc import Callable
 from contextlib import closing
+from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
@@ -117,8 +118,9 @@ witness = Witness()
 
 
 @pytest.mark.slow
+@pytest.mark.skipif(find_spec("triton") is None, reason="needs the CUDA build of PyTorch")
 def test_a_ranks_exit_collects_no_garbage_of_preloaded_libraries(tmp_path: Path) -> None:
-    """That takes seconds, which a recovery from an exception must wait for."""
+    """That takes seconds, which a recovery from an exception must wait for. With triton 3.9 and later, it has to collect."""
     with closing(LauncherProcess(tmp_path, ["python", "end.py"], {"end.py": REPORTS_AFTER_EXIT_HANDLERS}, "pytorch")) as launcher:
         assert launcher.run() == (0, "spared")
 
