@@ -55,7 +55,7 @@ class Rule:
     polls: int = 3
     quiet_seconds: float = 120.0
     stays_while: dict[str, ValueTest] | None = None
-    # for lines of the kernel log
+    # for lines of the kernel log; a ``count`` above 1 also counts polls
     count: int = 1
     window_seconds: float = 3600.0
     fallback: bool = False

@@ -32,7 +32,7 @@ SIGNALS = {
         "stuck_process killed_process",
     ),
     "link": _declare_values(
-        "up errors outages went_down errors_per_minute outages_per_minute", "kind"
+        "up errors outages went_down errors_per_minute outages_per_minute rate rate_missing", "kind"
     ),
     "disk": _declare_values("free_mb free_percent free_files", "use mount", "read_only"),
     "clock": _declare_values("offset_seconds"),
@@ -61,6 +61,7 @@ SHORTFALLS = {
     "nvlinks": "nvlinks_missing",
     "pcie_lanes": "pcie_lanes_missing",
     "up": "went_down",
+    "rate": "rate_missing",
 }
 # NVML's bits for slowdown, heat and power brake; idling and the power cap are normal.
 HARDWARE_SLOWDOWN = 0x08 | 0x40 | 0x80

@@ -5,6 +5,7 @@
 - A signal that cannot be read neither begins nor ends a condition.
 - A line of the kernel log counts once, also if the next monitor reads it again, or if NVML has
   reported its XID before.
+- A rule with a ``count`` treats each poll that meets it as an event, like a line of that log.
 
 A *condition* is a fault. Its type is the name of a rule, and its *subject* is a part of the node,
 such as "GPU 0". ``onsets`` has the conditions that hold now. A *streak* counts the polls in a row
@@ -21,7 +22,7 @@ from workers.health.rules import HealthSignal, Rule, passes_all_tests
 from workers.health.signals import EVENTS, ProbeReading
 
 GOOD_POLLS = 3  # in a row, to end a condition
-BURST_S = 180.0  # lines that follow each other sooner count as one event
+BURST_S = 180.0  # events that follow each other sooner count as one
 # When we first see a log, older lines are history: the fault may be repaired by now.
 OLD_LINE_S = 300.0
 EVIDENCE_CHARS = 300
@@ -83,7 +84,7 @@ class HealthState:
     inventory: dict[str, float] = field(default_factory=dict)
     # The conditions that hold now.
     onsets: dict[ConditionKey, ConditionOnset] = field(default_factory=dict)
-    # When the kernel log met a rule, as far as that is within the rule's window.
+    # When events met a rule, as far as that is within the rule's window.
     events: dict[ConditionKey, tuple[float, ...]] = field(default_factory=dict)
     # For each GPU and XID: the uptime at which NVML last reported it.
     from_nvml: dict[str, float] = field(default_factory=dict)
@@ -96,17 +97,22 @@ class HealthState:
 def apply_poll(state: HealthState, poll: HealthPoll, rules: HealthRules) -> HealthState:
     """Return the state after a poll, in which conditions may have begun or ended.
 
-    ``_follow_log`` applies the rules for the kernel log. For each other rule, there are three
+    ``_count_events`` applies the rules that count events. For each other rule, there are three
     cases. If its signal was read, its conditions advance. If the signal is unreadable, they become
     uncertain. If the probe is only slow, nothing changes.
     """
     if poll.boot_id != state.boot_id:
         state = _apply_reboot(state, poll.boot_id, rules)
     state, polled_signals = _derive_signals(state, poll)
-    state = _follow_log(state, poll, rules)
+    event_rules = {
+        name: rule for name, rule in rules.items() if rule.signal in EVENTS or rule.count > 1
+    }
+    state = _count_events(state, poll, polled_signals, event_rules)
     onsets = _keep_types(state.onsets, rules)  # the operator may have removed a rule
     streaks = dict(state.streaks)
     for name, rule in rules.items():
+        if name in event_rules:
+            continue
         subjects_with_condition = [subject for kind, subject in onsets if kind == name]
         # If NVML answers with an error, there is a reading of the driver, but none of the GPUs.
         driver_hides_gpus = rule.signal == "gpu" and "driver" in poll.reading
@@ -151,7 +157,7 @@ def _apply_reboot(state: HealthState, boot_id: str, rules: HealthRules) -> Healt
     lasting_types = {name for name, rule in rules.items() if rule.latch != "until_reboot"}
     # ``last_line`` is the number of the last kernel log line that is dealt with. After a real
     # reboot, -1 makes every line of the new log count. Without an earlier boot id, we see this node
-    # for the first time, and None makes ``_follow_log`` skip the old lines.
+    # for the first time, and None makes ``_count_events`` skip the old lines.
     last_line = -1 if state.boot_id else None
     return HealthState(
         boot_id,
@@ -275,12 +281,14 @@ def _advance_condition(
     return onset, streak + 1
 
 
-def _follow_log(state: HealthState, poll: HealthPoll, rules: HealthRules) -> HealthState:
-    """Count new lines of the kernel log, and end conditions whose lines have left their window.
+def _count_events(
+    state: HealthState, poll: HealthPoll, polled_signals: Sequence[HealthSignal], rules: HealthRules
+) -> HealthState:
+    """Count the new lines of the kernel log and the polled signals that meet these rules.
 
-    A rule begins its condition once ``rule.count`` events lie within its window. Lines that follow
-    an event within BURST_S belong to that event. ``last_line`` is the number of the newest line
-    that must not count again.
+    A rule's condition holds while ``rule.count`` events lie within its window. What follows an
+    event within BURST_S belongs to that event. ``last_line`` is the number of the newest line that
+    must not count again.
     """
     windows_s = {name: rule.window_seconds for name, rule in rules.items()}
     events = {
@@ -292,8 +300,12 @@ def _follow_log(state: HealthState, poll: HealthPoll, rules: HealthRules) -> Hea
     # When we see a log for the first time, skip its old lines: the fault may be repaired by now.
     if last_line is None and poll.lines is not None:
         last_line = max((line.number for line in poll.lines if line.age_s > OLD_LINE_S), default=-1)
-    for text, line_number in _list_new_messages(state, poll, last_line):
-        signal = signals.parse_log_signal(text, state.slots)
+    logged = [
+        (signals.parse_log_signal(text, state.slots), line_number)
+        for text, line_number in _list_new_messages(state, poll, last_line)
+    ]
+    polled = [(signal, None) for signal in polled_signals]
+    for signal, line_number in (*logged, *polled):
         for name, rule in _find_rules_met_by(signal, rules).items():
             key = (name, signal.subject)
             # Only lines that meet a rule move ``last_line``. Reading the others again has no
@@ -340,12 +352,8 @@ def _drop_expired_onsets(
     events: Mapping[ConditionKey, tuple[float, ...]],
     rules: HealthRules,
 ) -> dict[ConditionKey, ConditionOnset]:
-    """Leave out the conditions from the log that have too few events left, unless they latch."""
-    needed_events = {
-        name: rule.count
-        for name, rule in rules.items()
-        if rule.signal in EVENTS and rule.latch == "no"
-    }
+    """Leave out the conditions of these rules that have too few events left, unless they latch."""
+    needed_events = {name: rule.count for name, rule in rules.items() if rule.latch == "no"}
     return {
         (name, subject): onset
         for (name, subject), onset in onsets.items()
@@ -371,9 +379,9 @@ def _xid_key(text: str) -> str:
 
 
 def _find_rules_met_by(signal: HealthSignal, rules: HealthRules) -> HealthRules:
-    """Return the rules that a line of the log meets.
+    """Return the rules that an event meets.
 
-    A fallback rule counts only if no other enforced rule explains the line.
+    A fallback rule counts only if no other enforced rule explains the event.
     """
     met = {
         name: rule

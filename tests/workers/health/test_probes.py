@@ -73,6 +73,10 @@ def test_the_host_probe_reads_cpu_memory_stuck_processes_and_links(tmp_path: Pat
     write(tmp_path, process_in_disk_sleep(5, 1, parent=2) | process_in_disk_sleep(6, 1) | process_in_disk_sleep(7, 1))
     write(tmp_path / "sys/class/net", {"eth0/device": "", "eth0/operstate": "down", "veth1/operstate": "down"})
     write(tmp_path / "sys/class/infiniband/mlx5_0/ports/1", {"state": "4: ACTIVE", "counters/link_downed": "2"})
+    write(
+        tmp_path / "sys/class/infiniband/mlx5_0/ports",
+        {"1/rate": "2.5 Gb/sec (1X SDR)", "2/rate": "40 Gb/sec (4X QDR)", "2/state": "1: DOWN"},
+    )
     probe = HostProbe(str(tmp_path))
     probe(now=0)
     write(tmp_path, {"proc/stat": "cpu 70 0 10 30 0 0 0 10 0 0"} | process_in_disk_sleep(6, 2))
@@ -81,7 +85,11 @@ def test_the_host_probe_reads_cpu_memory_stuck_processes_and_links(tmp_path: Pat
             "": {"memory_percent": 75, "cpu_percent": 80, "cpu_steal_percent": 10, "stuck_seconds": 300, "stuck_process": "dd (pid 7)"}
             | {"killed_seconds": 0, "killed_process": ""}
         },
-        "link": {"eth0": {"kind": "ethernet", "up": 0}, "mlx5_0 port 1": {"kind": "infiniband", "up": 1, "outages": 2}},
+        "link": {
+            "eth0": {"kind": "ethernet", "up": 0},
+            "mlx5_0 port 1": {"kind": "infiniband", "up": 1, "outages": 2, "rate": 2.5},
+            "mlx5_0 port 2": {"kind": "infiniband", "up": 0},
+        },
     }
 
 

@@ -27,6 +27,10 @@ def gpu(**values: Any) -> dict[str, Any]:
     return {"driver": {"": {"gpus": 2}}, "gpu": {"0": {"pci": PCI[0]}, "1": {"pci": PCI[1], **values}}}
 
 
+def port(kind: str = "infiniband", **values: Any) -> dict[str, Any]:
+    return {"link": {"mlx5_0 port 1": {"kind": kind, "up": 1, **values}}}
+
+
 class Node:
     """Shows its whole kernel log at every poll, as it does to a new monitor."""
 
@@ -124,6 +128,8 @@ READINGS = [  # a healthy reading, a later one, and the conditions when that las
     ({}, {"host": {"": {"cpu_percent": 100, "memory_percent": 95}}}, {}),
     ({}, {"link": {"ib": {"kind": "infiniband", "up": 0}}}, {}),  # never had a cable
     ({"link": {"ib": {"up": 1}}}, {"link": {"ib": {"kind": "infiniband", "up": 0}}}, {"InfinibandDown": "drain"}),
+    (port(rate=400), port(rate=200), {"InfinibandSlow": "drain"}),
+    (port(rate=200), port(rate=400), {}),
     ({}, {"probe": {"log": {"name": "kernel", "error": "denied", "gpus_known": 0}}}, {}),
     ({}, {"probe": {"log": {"name": "kernel", "error": "denied", "gpus_known": 8}}}, {"KernelLogUnreadable": "warn"}),
 ]
@@ -135,6 +141,20 @@ def test_a_lasting_reading_raises_its_conditions(
 ) -> None:
     assert node.poll(before) == {}
     assert node.poll(after, times=12) == expected
+
+
+@pytest.mark.parametrize(
+    ("kind", "gap_s", "drains"),
+    [("infiniband", 3600, True), ("infiniband", 13 * 3600, False), ("infiniband", 10, False), ("ethernet", 3600, False)],
+    ids=["within a day", "in over a day", "in one burst", "ethernet"],
+)
+def test_the_third_outage_of_an_infiniband_port_within_a_day_drains_its_node(node: Node, kind: str, gap_s: float, drains: bool) -> None:
+    for outages in range(3):
+        assert "drain" not in node.poll(port(kind, outages=outages)).values()
+        node.now += gap_s
+    assert node.poll(port(kind, outages=3), times=9) == ({"InfinibandFlapping": "drain"} if drains else {})
+    node.now += 86_400
+    assert node.poll(port(kind, outages=3)) == {}
 
 
 def test_a_flood_of_one_line_is_one_condition(node: Node) -> None:

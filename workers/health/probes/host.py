@@ -117,10 +117,13 @@ class HostProbe:
                 counters = _read_counters(
                     port, errors="counters/symbol_error", outages="counters/link_downed"
                 )
+                is_up = "ACTIVE" in _read_text(f"{port}/state")
                 links[f"{card} port {number}"] = {
                     "kind": "infiniband",
-                    "up": int("ACTIVE" in _read_text(f"{port}/state")),
+                    "up": int(is_up),
                     **counters,
+                    # A port that is down reports a placeholder as its rate.
+                    **(_read_rate(port) if is_up else {}),
                 }
         return links
 
@@ -172,6 +175,13 @@ def _read_counters(folder: str, **files: str) -> HostValues:
         with suppress(OSError, ValueError):  # not every driver has every counter
             counters[name] = int(_read_text(f"{folder}/{file}"))
     return counters
+
+
+def _read_rate(port: str) -> HostValues:
+    """Return an InfiniBand port's rate in Gbit/s, from a text such as "400 Gb/sec (4X NDR)"."""
+    with suppress(OSError, ValueError):
+        return {"rate": float(_read_text(f"{port}/rate").partition(" ")[0])}
+    return {}
 
 
 def _read_text(path: str) -> str:
