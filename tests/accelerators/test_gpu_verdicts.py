@@ -85,6 +85,7 @@ def test_each_known_error_gets_its_class_however_the_rank_ends(message: str, row
         (NCCL.format("unhandled system error", "socketStartConnect: Connection refused"), UNKNOWN),
         (NCCL.format("unhandled cuda error", "Cuda failure 2 'out of memory'"), MEMORY),
         (NCCL.format("unhandled cuda error", "Cuda failure 'uncorrectable NVLink error detected during the execution'"), HARDWARE),
+        (NCCL.format("unhandled cuda error", "Failed to bind NVLink SHARP (NVLS) of size 8 : CUDA error 2 'out of memory'."), HARDWARE),
         (NCCL.format("invalid usage", "Duplicate GPU detected : rank 0 and rank 1 both on CUDA device 1000"), USER),
     ],
 )

@@ -44,7 +44,7 @@ SIGNALS = {
         "nvlinks_missing fabric_state",
         "name uuid pci error",
         "hardware_slowdown sram_worn_out remap_pending remap_failed retirement_pending mig "
-        "exclusive needs_no_recovery",
+        "exclusive needs_no_recovery fabric_failed",
     ),
     "probe": _declare_values("failures timeouts gpus_known", "name error events_error"),
     "check": _declare_values("exit_code", "line", "timed_out"),

@@ -114,11 +114,13 @@ CUDA_DRIVER = ErrorTextSource(
         *_texts(GpuFault.MEMORY, "CUDA_ERROR_OUT_OF_MEMORY"),
     ),
 )
+# NCCL blames the NVSwitches for this, whichever CUDA error follows it, even "out of memory".
+BROKEN_FABRIC = "Failed to bind NVLink SHARP"
 CUDA_OTHERS = ErrorTextSource(
-    "NVML, cuBLAS, cuDNN, a kernel's assert and PyTorch",
+    "NVML, NCCL, cuBLAS, cuDNN, a kernel's assert and PyTorch",
     "",
     (
-        *_texts(GpuFault.HARDWARE, "GPU is lost"),
+        *_texts(GpuFault.HARDWARE, "GPU is lost", BROKEN_FABRIC),
         *_texts(GpuFault.STALLED_GPU, "CUDA unknown error"),
         *_texts(GpuFault.USER, "] Assertion `"),
         *_texts(GpuFault.MEMORY, "CUDA out of memory", "CUBLAS_STATUS_ALLOC_FAILED"),

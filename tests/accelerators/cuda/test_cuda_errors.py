@@ -74,6 +74,11 @@ def test_the_other_texts_are_those_of_the_header_and_of_pytorch() -> None:
         assert [text for text in of_torch if library.find(text.encode()) < 0] == []
 
 
+def test_nccl_has_the_text_for_a_broken_fabric() -> None:
+    with file_of("nvidia/*/lib/libnccl.so*").open("rb") as file, mmap.mmap(file.fileno(), 0, prot=mmap.PROT_READ) as library:
+        assert library.find(texts.BROKEN_FABRIC.encode()) >= 0
+
+
 @pytest.fixture
 def gpu_node_env(stand_in: dict[str, str], monkeypatch: pytest.MonkeyPatch) -> None:
     for name, value in (stand_in | {"CUDA_VISIBLE_DEVICES": "4,5"}).items():

@@ -31,7 +31,7 @@ def test_gpus_are_read_through_nvidias_binding(tmp_path: Path) -> None:
         "pci": "0000:3b:00", "uuid": "GPU-1234", "name": "H100", "recovery_action": 2, "busy_percent": 97, "memory_percent": 25,
         "processes": 0, "temperature_c": 60, "power_w": 612, "slowdown_bits": 4, "ecc_uncorrected": 7, "sram_worn_out": True,
         "remap_pending": True, "remap_failed": False, "pcie_lanes": 16, "pcie_replays": 1, "nvlinks": 17, "fabric_state": 3,
-        "mig": False, "exclusive": True,
+        "fabric_failed": True, "mig": False, "exclusive": True,
     }  # fmt: skip
     assert readings[0]["gpu"] == {"0": works, "1": {"error": "GpuIsLost"}, "2": {"error": "Unknown"}}
     assert [one["gpu"]["0"]["pcie_replays"] for one in readings] == [1, 1, 2]  # the library counts there how often it was opened

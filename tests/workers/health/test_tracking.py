@@ -116,6 +116,7 @@ READINGS = [  # a healthy reading, a later one, and the conditions when that las
     (gpu(), gpu(error="ResetRequired", recovery_action=4), {"GpuLost": "drain", "GpuNeedsResetWhenIdle": "cordon"}),
     (gpu(), {"driver": {"": {"error": "DriverNotLoaded", "gpus": 0}}}, {"GpuDriverUnreadable": "warn", "GpuCountLow": "drain"}),
     (gpu(), gpu(fabric_state=2), {"FabricDown": "cordon"}),
+    (gpu(), gpu(fabric_state=3, fabric_failed=True), {"FabricFailed": "cordon"}),
     (gpu(), gpu(error="NoPermission"), {}),
     (gpu(), gpu(error="Unknown"), {"GpuUnreadable": "cordon"}),
     (gpu(), gpu(remap_pending=True, remap_failed=True), {"RowRemapPending": "warn", "RowRemapFailed": "drain"}),

@@ -53,6 +53,17 @@ def _fill_structure(query: Callable[..., Any], gpu: Any, structure: Any) -> Any:
     return structure
 
 
+def _read_fabric(gpu: Any) -> Any:
+    return _fill_structure(nv.nvmlDeviceGetGpuFabricInfo, gpu, nv.c_nvmlGpuFabricInfo_t())
+
+
+def _has_fabric_failed(gpu: Any) -> bool:
+    """Return whether the GPU's registration with the NVLink fabric has ended with an error."""
+    fabric = _read_fabric(gpu)
+    is_complete = fabric.state == nv.NVML_GPU_FABRIC_STATE_COMPLETED  # else it has no status
+    return is_complete and fabric.status not in (nv.NVML_SUCCESS, nv.NVML_ERROR_NOT_SUPPORTED)
+
+
 # Where NVML has two versions of a call, this uses the one that older drivers know too.
 # The calls for processes name their version: otherwise, a driver without them raises something
 # other than NVMLError.
@@ -87,9 +98,8 @@ QUERIES: dict[str, Callable[[Any], Any]] = {
     "nvlinks": _count_active_nvlinks,
     "mig": lambda gpu: nv.nvmlDeviceGetMigMode(gpu)[0] == nv.NVML_DEVICE_MIG_ENABLE,
     "exclusive": lambda gpu: nv.nvmlDeviceGetComputeMode(gpu) != nv.NVML_COMPUTEMODE_DEFAULT,
-    "fabric_state": lambda gpu: (
-        _fill_structure(nv.nvmlDeviceGetGpuFabricInfo, gpu, nv.c_nvmlGpuFabricInfo_t()).state
-    ),
+    "fabric_state": lambda gpu: _read_fabric(gpu).state,
+    "fabric_failed": _has_fabric_failed,
 }
 
 
