@@ -195,7 +195,13 @@ BASES = {
             "unless your script creates a gloo group itself"
         ),
         errors=FrameworkErrors(
-            lost_peer=("Socket Timeout", "failed to recv, got 0 bytes"),
+            lost_peer=(
+                "DistNetworkError: ",
+                # Other exceptions quote these. Older versions begin the last in lower case.
+                "Socket Timeout",
+                "Failed to recv, got 0 bytes",
+                "failed to recv, got 0 bytes",
+            ),
             out_of_memory=("can't allocate memory",),
             out_of_memory_types=("OutOfMemoryError",),
             child_killed=("is killed by signal", "exited unexpectedly"),

@@ -134,7 +134,8 @@ def is_secondary_failure(rank: RankReport) -> bool:
     if _is_ended_by_signal(rank):  # some libraries abort the process when they lose a peer
         abort_texts = (ABORTED_BY_GLOO, *LOST_PEER_ABORTS)
         return rank.signal == signals.SIGABRT and _has_printed(rank, abort_texts)
-    if not _mentions_any(rank, SECONDARY):
+    # PyTorch raises the same type of exception for a lost store and for a port that is in use.
+    if not _mentions_any(rank, SECONDARY) or _message_has_any(rank, ADDRESS_IN_USE):
         return False
     # In a job with roles, such as chief and workers, a remote call also fails when the script has
     # raised an error on the other rank. The text looks similar, but no peer is lost.
