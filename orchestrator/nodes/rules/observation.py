@@ -6,6 +6,7 @@ A record belongs to a machine, and is known by its name. A worker is one Ray nod
 and gets a new id at each start.
 """
 
+import math
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
@@ -26,6 +27,7 @@ OLD_IDS = 3  # kept per node, because an incident may arrive after its node has 
 # A notice counts as withdrawn only this long after its deadline. Until then, a new monitor may just
 # not have seen it yet.
 WITHDRAWN_S = 60.0
+SOONER_S = 10.0  # a notice replaces the saved one if its deadline is this much sooner
 FORGET_S = DAY  # a lost node without a cordon is listed this long
 ABSENCE_CONDITIONS = (ServerCondition.UNREACHABLE, ServerCondition.SHUT_DOWN)
 
@@ -200,7 +202,13 @@ def _apply_cloud_notice(change: NodeChange, report: HealthReport) -> None:
     notice's deadline. Until then, a new monitor may just not have seen the notice yet.
     """
     saved_notice = change.record.notice
-    if report.notice is not None and saved_notice is None and change.record.reachable:
+    # A spot machine may be preempted while it waits an hour for its maintenance.
+    saved_deadline = (saved_notice and saved_notice.deadline) or math.inf
+    if (
+        report.notice is not None
+        and report.at + report.notice.left_s < saved_deadline - SOONER_S
+        and change.record.reachable
+    ):
         change.set(
             notice=NodeCordon(
                 DesiredNodeState.DRAINING,
@@ -213,11 +221,7 @@ def _apply_cloud_notice(change: NodeChange, report: HealthReport) -> None:
         change.log(
             NodeReason.DRAINING, f"{report.notice.text} in {max(0.0, report.notice.left_s):.0f} s"
         )
-    elif (
-        report.notice is None
-        and saved_notice is not None
-        and change.now > (saved_notice.deadline or 0.0) + WITHDRAWN_S
-    ):
+    elif report.notice is None and change.now > saved_deadline + WITHDRAWN_S:
         change.set(notice=None)
         change.log(NodeReason.UNCORDONED, "the cloud has withdrawn its notice")
 

@@ -13,6 +13,7 @@ class Metadata(ThreadingHTTPServer):
     """``ends_at``: when the cloud takes the machine away, in Unix seconds."""
 
     ends_at: float | None = None
+    event = "Preempt"  # what it does then, as the cloud calls it
     broken = False
     requests = 0
 
@@ -24,12 +25,17 @@ class Metadata(ThreadingHTTPServer):
         """Return by request the header that it needs, that header's value, and the body; None: not found."""
         at, events = self.ends_at, [{"EventType": "Preempt", "Resources": ["neighbor"], "NotBefore": formatdate(0, usegmt=True)}]
         events += [{"EventType": "Freeze", "Resources": ["this"], "NotBefore": ""}]
-        events += [{"EventType": "Preempt", "Resources": ["this"], "NotBefore": formatdate(at, usegmt=True)}] if at else []
+        events += [{"EventType": self.event, "Resources": ["this"], "NotBefore": formatdate(at, usegmt=True)}] if at else []
         action = json.dumps({"action": "terminate", "time": f"{datetime.fromtimestamp(at, UTC):%Y-%m-%dT%H:%M:%SZ}"}) if at else None
         return {
             "PUT /latest/api/token": ("X-aws-ec2-metadata-token-ttl-seconds", "60", "a-token"),
             "GET /latest/meta-data/spot/instance-action": ("X-aws-ec2-metadata-token", "a-token", action),
-            "GET /computeMetadata/v1/instance/preempted": ("Metadata-Flavor", "Google", "TRUE" if at else "FALSE"),
+            "GET /computeMetadata/v1/instance/preempted": (
+                "Metadata-Flavor",
+                "Google",
+                "TRUE" if at and self.event == "Preempt" else "FALSE",
+            ),
+            "GET /computeMetadata/v1/instance/maintenance-event": ("Metadata-Flavor", "Google", self.event if at else "NONE"),
             "GET /metadata/scheduledevents?api-version=2020-07-01": ("Metadata", "true", json.dumps({"Events": events})),
             "GET /metadata/instance/compute/name?api-version=2021-02-01&format=text": ("Metadata", "true", "this"),
         }

@@ -5,10 +5,12 @@ from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
 
+import httpx
 import pytest
 
+from keepstep.system.accelerators.vendors import NVIDIA, GpuVendor
 from orchestrator.jobs.model.entities import ClusterView
-from orchestrator.nodes.model.node import DesiredNodeState, NodeState
+from orchestrator.nodes.model.node import DesiredNodeState, Node, NodeState
 from orchestrator.nodes.model.records import NodeRecord
 from orchestrator.nodes.rules.availability import apply_cordons
 from orchestrator.nodes.rules.plan import NodePlanInput, plan_nodes
@@ -42,6 +44,28 @@ def test_a_notice_is_found_and_outlasts_a_broken_service(cloud: str, seconds: fl
 
 
 @pytest.mark.parametrize(
+    ("cloud", "event", "vendor", "seconds", "is_notice"),
+    [
+        ("google", "TERMINATE_ON_HOST_MAINTENANCE", NVIDIA, 3600, True),
+        ("google", "TERMINATE_ON_HOST_MAINTENANCE", None, 60, True),
+        ("google", "MIGRATE_ON_HOST_MAINTENANCE", None, 60, False),
+        ("azure", "Reboot", None, 900, True),
+        ("azure", "Redeploy", None, 600, True),
+        ("azure", "Redeploy", None, 86_400, False),
+    ],
+)
+def test_maintenance_that_soon_stops_the_machine_is_a_notice(
+    cloud: str, event: str, vendor: GpuVendor | None, seconds: float, is_notice: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(spot, "detect_vendor", lambda: vendor)
+    with metadata() as service, httpx.Client(base_url=service.url, trust_env=False) as http:
+        service.event = event
+        service.ends_at = time.time() + seconds
+        found = spot.CLOUDS[cloud](http)
+    assert (found and found.at) == (pytest.approx(service.ends_at, abs=10) if is_notice else None)
+
+
+@pytest.mark.parametrize(
     ("name", "text", "cloud"),
     [
         ("sys_vendor", "Amazon EC2", "aws"),
@@ -70,3 +94,23 @@ def test_notices_drain_any_number_of_nodes_until_these_are_gone() -> None:
     nodes[0] = replace(nodes[0], state=NodeState.UNREACHABLE)
     assert plan_with_notice(None, NOW + 121)[:2] == [(DesiredNodeState.SCHEDULABLE, None), (DesiredNodeState.DRAINING, NOW + 120)]
     assert plan_with_notice(None, NOW + 200) == [(DesiredNodeState.SCHEDULABLE, None)] * 4
+
+
+def plan_record(record: NodeRecord | None, worker: Node, notice: SpotNotice | None, now: float) -> NodeRecord:
+    reports = {worker.name: HealthReport((), "", now, notice=notice)}
+    plan = plan_nodes(NodePlanInput({worker.name: record} if record else {}, [worker], reports=reports), now)
+    return next((change.record for change in plan.changes), record)
+
+
+@pytest.fixture
+def before_maintenance() -> NodeRecord:
+    return plan_record(None, node("n0"), SpotNotice("maintenance", 3600), NOW)
+
+
+@pytest.mark.parametrize(("left_s", "deadline"), [(30, NOW + 130), (3600, NOW + 3600)], ids=["a preemption", "a new monitor"])
+def test_the_soonest_notice_sets_the_deadline(before_maintenance: NodeRecord, left_s: float, deadline: float) -> None:
+    assert plan_record(before_maintenance, node("n0"), SpotNotice("it ends", left_s), NOW + 100).deadline == deadline
+
+
+def test_a_node_that_rejoins_after_its_maintenance_takes_jobs(before_maintenance: NodeRecord) -> None:
+    assert plan_record(before_maintenance, replace(node("n0"), id="rebooted"), None, NOW + 600).desired is DesiredNodeState.SCHEDULABLE

@@ -1,6 +1,7 @@
 """Watches a cloud's metadata service for the notice that it takes this machine away.
 
-AWS gives 2 minutes, Google and Azure 30 s.
+For a spot machine, AWS gives 2 minutes, and Google and Azure 30 s. Those two also announce when
+they stop a machine for maintenance.
 """
 
 import logging
@@ -15,11 +16,17 @@ from typing import NamedTuple
 
 import httpx
 
+from keepstep.system.accelerators.vendors import detect_vendor
 from workers.contract.health import SpotNotice
 
 _log = logging.getLogger(__name__)
 POLL_S = 1.0
-GOOGLE_S = 30.0  # its notice names no time
+# Google's notices name no time.
+GOOGLE_S = 30.0
+GOOGLE_MAINTENANCE_S = 60.0
+GOOGLE_GPU_MAINTENANCE_S = 3600.0
+AZURE_STOPS = ("Preempt", "Terminate", "Reboot", "Redeploy")  # "Freeze" only pauses the machine
+AZURE_AHEAD_S = 3600.0  # it announces some events days ahead, and the node can work until then
 FIRMWARE = Path("/sys/class/dmi/id")
 AZURE_TAG = "7783-7084-3265-9085-8269-3286-77"  # tells Azure from other machines with Hyper-V
 
@@ -48,14 +55,19 @@ def _poll_aws(http: httpx.Client) -> SpotTermination | None:
 
 
 def _poll_google(http: httpx.Client) -> SpotTermination | None:
-    answer = http.get(
-        "/computeMetadata/v1/instance/preempted", headers={"Metadata-Flavor": "Google"}
-    ).raise_for_status()
-    if answer.text.strip() != "TRUE":
+    def get(key: str) -> str:
+        path = f"/computeMetadata/v1/instance/{key}"
+        return http.get(path, headers={"Metadata-Flavor": "Google"}).raise_for_status().text.strip()
+
+    announced_at = time.time() - POLL_S  # the notice may have appeared just after our last poll
+    if get("preempted") == "TRUE":
+        return SpotTermination("Google Cloud is preempting this machine", announced_at + GOOGLE_S)
+    if get("maintenance-event") != "TERMINATE_ON_HOST_MAINTENANCE":  # a live migration is harmless
         return None
-    # The notice may have appeared just after our last poll.
-    ends_at = time.time() + GOOGLE_S - POLL_S
-    return SpotTermination("Google Cloud is preempting this machine", ends_at)
+    left_s = GOOGLE_GPU_MAINTENANCE_S if detect_vendor() else GOOGLE_MAINTENANCE_S
+    return SpotTermination(
+        "Google Cloud will stop this machine for maintenance", announced_at + left_s
+    )
 
 
 def _poll_azure(http: httpx.Client) -> SpotTermination | None:
@@ -63,7 +75,7 @@ def _poll_azure(http: httpx.Client) -> SpotTermination | None:
         return http.get(f"/metadata/{path}", headers={"Metadata": "true"}).raise_for_status()
 
     listed = get("scheduledevents?api-version=2020-07-01").json()["Events"]
-    events = [event for event in listed if event["EventType"] in ("Preempt", "Terminate")]
+    events = [event for event in listed if event["EventType"] in AZURE_STOPS]
     if not events:
         return None
     # All machines of a scale set get each event.
@@ -73,7 +85,9 @@ def _poll_azure(http: httpx.Client) -> SpotTermination | None:
     times = [
         parsedate_to_datetime(text).timestamp() if text else time.time() for text in start_texts
     ]
-    return SpotTermination("Azure is evicting this machine", min(times)) if times else None
+    if not times or min(times) > time.time() + AZURE_AHEAD_S:
+        return None
+    return SpotTermination("Azure will stop this machine", min(times))
 
 
 CLOUDS: dict[str, Callable[[httpx.Client], SpotTermination | None]] = {
