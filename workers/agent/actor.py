@@ -53,6 +53,7 @@ from workers.contract.orders import (
 )
 from workers.contract.secrets import Secrets
 from workers.evidence.stacks import describe_ranks
+from workers.policy.diagnosis.hang_proof import compute_retry_s
 from workers.policy.model.actions import (
     AllowRestore,
     KillRank,
@@ -220,7 +221,10 @@ class Agent:
         # explain why they hang. So probe it, and let the coordinator wait for the result.
         if self.context.storage.is_local:
             self.context.storage.reading.start(for_verdict=True)
-        await self.ranks.evidence.gather(order.asked_at, self.ranks.pids(), self.context.shm)
+        retry_s = compute_retry_s(self.context.spec, self.parts.environment.shared_variables)
+        await self.ranks.evidence.gather(
+            order.asked_at, self.ranks.pids(), self.context.shm, retry_s
+        )
         self._changes.notify()
         return self.status()
 

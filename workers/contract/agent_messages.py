@@ -55,7 +55,7 @@ class CollectiveWait:
     group: Identifier
     number: int
     started: bool = False  # the GPU has reached it; False also if that is unknown
-    overdue: bool = False  # it has run for longer than its size explains
+    overdue: bool = False  # it has run for longer than its size and NCCL's retries explain
 
     def __str__(self) -> str:
         return f"{self.name} {self.number} of {self.group}"

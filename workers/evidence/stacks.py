@@ -78,7 +78,9 @@ class StackCollector:
     stacks: tuple[RankStacks, ...] = ()
     _newest_request_at: float | None = None
 
-    async def gather(self, asked_at: float, pids: dict[int, int], shm: Path) -> None:
+    async def gather(
+        self, asked_at: float, pids: dict[int, int], shm: Path, retry_s: float
+    ) -> None:
         """Take the stacks of the ranks in ``pids``, once for each request ``asked_at``.
 
         If that fails or takes too long, the request is answered with no stacks.
@@ -91,16 +93,20 @@ class StackCollector:
         # recorders.
         with contextlib.suppress(Exception):
             taken = await asyncio.wait_for(
-                asyncio.to_thread(take_stacks, pids, shm), STACKS_S + WATCH_S + 2 * ANSWER_S
+                asyncio.to_thread(take_stacks, pids, shm, retry_s),
+                STACKS_S + WATCH_S + 2 * ANSWER_S,
             )
         self.asked_at = asked_at
         self.stacks = taken
 
 
-def take_stacks(pids: dict[int, int], shm: Path | None = None) -> tuple[RankStacks, ...]:
+def take_stacks(
+    pids: dict[int, int], shm: Path | None = None, retry_s: float = 0.0
+) -> tuple[RankStacks, ...]:
     """Return the stacks of all ranks and their descendants, and what these do during WATCH_S.
 
     ``pids``: rank -> process. ``shm``: where ranks answer which collective they wait in.
+    ``retry_s``: for how long that may stall and still end.
     """
     if shm is not None:  # ask before and after, to see whether a collective moves
         ask_ranks(shm, pids)
@@ -123,7 +129,9 @@ def take_stacks(pids: dict[int, int], shm: Path | None = None) -> tuple[RankStac
         )
     answers = ask_ranks(shm, pids) if shm is not None else {}
     return tuple(
-        _build_rank_stacks(rank, {pid: observed[pid] for pid in tree}, answers.get(rank, {}))
+        _build_rank_stacks(
+            rank, {pid: observed[pid] for pid in tree}, answers.get(rank, {}), retry_s
+        )
         for rank, tree in trees.items()
     )
 
@@ -224,7 +232,7 @@ def _dump_threads(pid: int, deadline: float) -> tuple[ThreadDumps, str]:
 
 
 def _build_rank_stacks(
-    rank: int, observed: dict[int, _ProcessObservation], answer: dict[str, Any]
+    rank: int, observed: dict[int, _ProcessObservation], answer: dict[str, Any], retry_s: float
 ) -> RankStacks:
     """Combine the observations of a rank's processes with the answer of its flight recorder.
 
@@ -239,13 +247,13 @@ def _build_rank_stacks(
         own,
         tuple(children),
         text,
-        _find_pending_collective(answer, observed[own.pid]),
+        _find_pending_collective(answer, observed[own.pid], retry_s),
         answer.get("entered", {}),
     )
 
 
 def _find_pending_collective(
-    answer: dict[str, Any], process: _ProcessObservation
+    answer: dict[str, Any], process: _ProcessObservation, retry_s: float
 ) -> CollectiveWait | None:
     """Return the collective that a rank waits in, from its flight recorder's ``answer``."""
     pending = answer.get("pending")
@@ -257,6 +265,7 @@ def _find_pending_collective(
         running_s=answer["still_s"],
         elements=pending["elements"],
         traffic=machine_was_busy(process.before, process.after),
+        retry_s=retry_s,
     )
     return CollectiveWait(
         pending["name"], pending["group"], pending["number"], pending["started"], overdue

@@ -15,6 +15,7 @@ import pytest
 
 from keepstep.protocol.report import Source
 from keepstep.system.resource_limits import ROOT
+from tests.workers.local_agents import led, local_spec
 from tests.workers.local_ranks import ranked
 from workers.contract.agent_messages import LaunchOrder, RankStacks, RestoreOrder
 from workers.contract.messages import FailureClass
@@ -22,6 +23,7 @@ from workers.evidence.liveness import MemoryWatch, cpu_seconds, find_oom_evidenc
 from workers.evidence.stacks import take_stacks
 from workers.policy.diagnosis.hang_proof import GroupSilence, judge_hang
 from workers.policy.diagnosis.verdict import FailureVerdict, judge_failure
+from workers.policy.model.actions import TakeStacks
 from workers.system.disks import describe_full_disks
 
 SILENT = GroupSilence(12.0, 0.0, 10.0, "timeouts.hang_s")
@@ -213,6 +215,20 @@ def test_a_hanging_stack_dump_times_out(monkeypatch: pytest.MonkeyPatch, tmp_pat
     monkeypatch.setattr("workers.evidence.stacks.STACKS_S", 0.2)
     (found,) = take_stacks({0: os.getpid()})
     assert "TimeoutExpired" in found.text
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("env", "overdue"), [({}, True), ({"NCCL_IB_TIMEOUT": "22"}, False)])
+async def test_a_stall_of_a_minute_is_overdue_unless_nccl_still_retries(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, env: dict[str, str], overdue: bool
+) -> None:
+    pending = {"name": "all_reduce", "group": "nccl group 0", "number": 7, "started": True, "elements": 1}
+    monkeypatch.setattr("workers.evidence.stacks.ask_ranks", lambda shm, ranks: {0: {"still_s": 60, "pending": pending}})
+    async with led(local_spec(tmp_path, nodes=2, gpus_per_node=1, env=env), "import time; time.sleep(60)") as group:
+        await group.launch()
+        await group.until(group.agents[0].ranks.pids, checkpointing=False)
+        statuses = await group.call(TakeStacks(1.0))
+    assert statuses[0].stacks[0].pending_collective.overdue is overdue
 
 
 GLOO = """

@@ -38,6 +38,11 @@ class JobEnvironment:
         # What each rank got at its newest start, in addition to the launcher's variables
         self.rank_variables: dict[int, dict[str, str]] = {}
 
+    @property
+    def shared_variables(self) -> dict[str, str]:
+        """The variables of the node and the job, which all ranks here have."""
+        return self._node_variables | self.job_variables
+
     def use_secrets(self, secrets: Secrets) -> None:
         """Give these secrets to the ranks that start from now on. Earlier values stay masked."""
         spec = self._context.spec

@@ -65,6 +65,9 @@ def node_environment(
     env["PYTHONFAULTHANDLER"] = "1"  # and the Python stack when a signal such as SIGSEGV ends it
     # So that a set of strings has the same order on every node and after every restart.
     env.setdefault("PYTHONHASHSEED", "0")
+    # After an error of NCCL, PyTorch sleeps four times this long before it aborts the rank. With
+    # its default of 15 s, the failure would look like a hang.
+    env.setdefault("TORCH_NCCL_WAIT_TIMEOUT_DUMP_MILSEC", "1000")
     env = NUMBERING | env  # by default, number the GPUs as the vendor's tools do
     for framework in FRAMEWORKS.values():
         env.update(framework.environment)

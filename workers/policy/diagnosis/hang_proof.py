@@ -502,15 +502,37 @@ OVERDUE_S = 10.0
 # the node's counters show their traffic.
 ELEMENTS_PER_S = 25e6
 ELEMENTS_PER_S_WITH_TRAFFIC = 25e4
+IB_TIMEOUT_UNIT_S = 4.096e-6
 
 
-def is_overdue(running_s: float, elements: int, traffic: bool) -> bool:
+def compute_retry_s(spec: GroupSpec, env: Mapping[str, str]) -> float:
+    """Return the longest outage of InfiniBand that NCCL survives in ranks with these variables.
+
+    The formula and the defaults are from NCCL's guide to its environment variables.
+    """
+    if len(spec.nodes) == 1 or not spec.resources.gpus_per_node:
+        return 0.0
+    exponent = _parse_setting(env, "NCCL_IB_TIMEOUT", default=20)
+    if not 0 < exponent < 32:  # NCCL then never gives up
+        return math.inf
+    retries = min(_parse_setting(env, "NCCL_IB_RETRY_CNT", default=7), 7)
+    return IB_TIMEOUT_UNIT_S * 2.0**exponent * retries
+
+
+def _parse_setting(env: Mapping[str, str], name: str, default: int) -> int:
+    try:
+        return max(0, int(env.get(name, default)))
+    except ValueError:
+        return default
+
+
+def is_overdue(running_s: float, elements: int, traffic: bool, retry_s: float = 0.0) -> bool:
     """Return whether a collective of this size should have ended.
 
-    ``traffic``: its node moves data.
+    ``traffic``: its node moves data. ``retry_s``: see ``compute_retry_s``.
     """
     elements_per_s = ELEMENTS_PER_S_WITH_TRAFFIC if traffic else ELEMENTS_PER_S
-    return running_s > OVERDUE_S + elements / elements_per_s
+    return running_s > OVERDUE_S + retry_s + elements / elements_per_s
 
 
 def are_collectives_stuck(stacks: Collection[RankStacks]) -> bool:

@@ -191,6 +191,12 @@ def test_the_node_is_inherited_but_not_rays_and_our_own_variables() -> None:
     assert sorted(name for name in env if name.startswith("KEEPSTEP_")) == ["KEEPSTEP_ATTEMPT", "KEEPSTEP_GROUP", "KEEPSTEP_JOB_ID"]
 
 
+def test_pytorch_aborts_soon_after_an_error_of_nccl_unless_the_job_wants_longer() -> None:
+    name = "TORCH_NCCL_WAIT_TIMEOUT_DUMP_MILSEC"
+    assert launcher_env()[name] == "1000"
+    assert launcher_env(env={name: "60000"})[name] == "60000"
+
+
 def test_the_mark_of_the_cluster_is_passed_on() -> None:
     assert launcher_env({"KEEPSTEP_CLUSTER": "c1"})["KEEPSTEP_CLUSTER"] == "c1"
 

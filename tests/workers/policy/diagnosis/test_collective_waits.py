@@ -1,12 +1,13 @@
 """What the flight recorders of ranks on GPUs prove. Each of these ranks spins in a line of its script."""
 
+import math
 from dataclasses import replace
 
 import pytest
 
 from tests.workers.make import NOW, rank, spec
 from workers.contract.agent_messages import CollectiveWait, ProcessStack, RankStacks
-from workers.policy.diagnosis.hang_proof import GroupSilence, is_hang_proven, is_overdue, judge_hang
+from workers.policy.diagnosis.hang_proof import GroupSilence, compute_retry_s, is_hang_proven, is_overdue, judge_hang
 
 SPINS = ProcessStack(1, "R", ("main (train.py:9)",), "main (train.py:9)", is_active=True)
 IN_TORCH = replace(SPINS, frames=("wait (torch/distributed/fsdp/_runtime_utils.py:5)", *SPINS.frames))
@@ -65,3 +66,19 @@ def test_only_collectives_that_cannot_finish_prove_a_hang(case: str) -> None:
 )
 def test_a_large_collective_gets_more_time(running_s: float, elements: int, traffic: bool, overdue: bool) -> None:
     assert is_overdue(running_s, elements, traffic) is overdue
+
+
+@pytest.mark.parametrize(
+    ("nodes", "gpus", "env", "retry_s"),
+    [
+        (2, 8, {}, 30),
+        (2, 8, {"NCCL_IB_TIMEOUT": "22"}, 120),
+        (2, 8, {"NCCL_IB_TIMEOUT": "22", "NCCL_IB_RETRY_CNT": "1"}, 17),
+        (2, 8, {"NCCL_IB_TIMEOUT": "long", "NCCL_IB_RETRY_CNT": "13"}, 30),
+        (2, 8, {"NCCL_IB_TIMEOUT": "0"}, math.inf),
+        (1, 8, {}, 0),
+        (2, 0, {}, 0),
+    ],
+)
+def test_nccl_retries_only_between_nodes_with_gpus(nodes: int, gpus: int, env: dict[str, str], retry_s: float) -> None:
+    assert compute_retry_s(spec(nodes=nodes, gpus_per_node=gpus), env) == pytest.approx(retry_s, abs=1)
