@@ -29,6 +29,7 @@ RECORDED = Path(__file__).parent / "recorded"
 # The class and the cause of a verdict.
 HARDWARE, NETWORK = ("infrastructure", "hardware"), ("infrastructure", "network")
 USER, MEMORY, UNKNOWN = ("user_error", "exception"), ("out_of_memory", "exception"), ("unknown", "exception")
+ILLEGAL_ACCESS = ("user_error", "illegal_access")
 CPP_FRAMES = "frame #1: <unknown function> + 0x1a (0x7f00 in libtorch_cuda.so)\n" * 500
 ECC = "CUDA error: uncorrectable ECC error encountered"
 ASSERTION = "Indexing.cu:1553: indexSelect: block: [4,0,0], thread: [96,0,0] Assertion `srcIndex < srcSelectDimSize` failed."
@@ -79,7 +80,7 @@ def test_each_known_error_gets_its_class_however_the_rank_ends(message: str, row
     [
         ("CUDA error: Invalid access of peer GPU memory over nvlink or a hardware error", HARDWARE),
         ("Unexpected error from cudaGetDeviceCount(). Error 802: system not yet initialized", HARDWARE),
-        ("Triton Error [CUDA]: an illegal memory access was encountered", USER),
+        ("Triton Error [CUDA]: an illegal memory access was encountered", ILLEGAL_ACCESS),
         ("CUDA error: an error of a future version", UNKNOWN),
         (NCCL.format("unhandled system error", ""), NETWORK),
         (NCCL.format("unhandled system error", "socketStartConnect: Connection refused"), UNKNOWN),
@@ -121,7 +122,7 @@ USER_BUG = error("ValueError", "bad sample")
 WRAPPED_ECC = ErrorReport("RuntimeError", "failed", f"torch.AcceleratorError: {ECC}\n\nRuntimeError: failed", "a.py:1")
 CASES = {
     "an AMD GPU hangs": (rank_that_printed(GPU_HANG), HARDWARE),
-    "an AMD GPU hangs after a kernel's page fault": (rank_that_printed(PAGE_FAULT + GPU_HANG), USER),
+    "an AMD GPU hangs after a kernel's page fault": (rank_that_printed(PAGE_FAULT + GPU_HANG), ILLEGAL_ACCESS),
     "cuBLAS fails after an assert": (
         rank_that_printed(ASSERTION, 1, error=error("RuntimeError", "CUDA error: CUBLAS_STATUS_NOT_INITIALIZED")),
         USER,

@@ -38,6 +38,7 @@ GLOO = ErrorReport("RuntimeError", "Connection closed by peer", "", "train.py:3 
 BUG = ErrorReport("ValueError", "a bug", "", "train.py:9 in step")
 LEAK = ErrorReport("MemoryError", "", "", "train.py:7 in step")
 CUDA = ErrorReport("RuntimeError", "CUDA error: unspecified launch failure", "", "train.py:5 in step")
+ILLEGAL_ACCESS = ErrorReport("RuntimeError", "CUDA error: an illegal memory access was encountered", "", "train.py:5 in step")
 NCCL = ErrorReport("DistBackendError", "NCCL error: unhandled system error", "", "train.py:3 in step")
 
 WAITS = ("all_reduce (torch/distributed/distributed_c10d.py:3252)", "step (train.py:20)")

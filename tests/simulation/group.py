@@ -5,7 +5,19 @@ from collections.abc import Callable, Collection
 
 from keepstep.protocol.report import StepTimes
 from keepstep.protocol.verification import Verification
-from tests.simulation.agents import BUG, CUDA, GLOO, LEADERLESS_S, LEAK, NCCL, SimAgent, SimRank, is_one_history, lacks_old_ranks
+from tests.simulation.agents import (
+    BUG,
+    CUDA,
+    GLOO,
+    ILLEGAL_ACCESS,
+    LEADERLESS_S,
+    LEAK,
+    NCCL,
+    SimAgent,
+    SimRank,
+    is_one_history,
+    lacks_old_ranks,
+)
 from tests.simulation.clock import Dice
 from tests.simulation.coordinator import SimCoordinator
 from tests.simulation.storage import AWAY, Storage
@@ -17,7 +29,7 @@ from workers.contract.messages import CheckpointRecord, GroupPhase, GroupReport,
 CHECKPOINT_EVERY = 20
 SLOW_FENCE_S = 20.0  # some agents tolerate a silent link for this long
 CRASH_AFTER = 6  # steps of a generation
-ERRORS = {"dead gpu": CUDA, "dead port": NCCL, "no data": BUG}  # the flaws that raise at each step
+ERRORS = {"dead gpu": CUDA, "dead port": NCCL, "no data": BUG, "bad address": ILLEGAL_ACCESS}  # the flaws that raise at each step
 
 
 class SimGroup:

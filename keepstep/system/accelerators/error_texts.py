@@ -14,13 +14,14 @@ class GpuFault(IntEnum):
 
     HARDWARE = 1
     USER = 2
-    MEMORY = 3
-    STALLED_GPU = 4  # hardware, unless the user's kernel has crashed before
-    LOST_PEER = 5
-    TIMEOUT = 6  # while it waited for other ranks
-    SYSTEM = 7  # the network, or a system call
-    UNKNOWN = 8
-    UNLISTED = 9  # unknown too: the table lacks the error that this text introduces
+    ILLEGAL_ACCESS = 3  # usually the user's, but a broken GPU causes it too
+    MEMORY = 4
+    STALLED_GPU = 5  # hardware, unless the user's kernel has crashed before
+    LOST_PEER = 6
+    TIMEOUT = 7  # while it waited for other ranks
+    SYSTEM = 8  # the network, or a system call
+    UNKNOWN = 9
+    UNLISTED = 10  # unknown too: the table lacks the error that this text introduces
 
 
 class ErrorText(NamedTuple):
@@ -50,7 +51,7 @@ _CUDA_AND_HIP = (  # they agree in code and text
     ErrorText("unspecified launch failure", GpuFault.STALLED_GPU, 719),
     ErrorText("unknown error", GpuFault.STALLED_GPU, 999),
     ErrorText("device-side assert triggered", GpuFault.USER, 710),
-    ErrorText("an illegal memory access was encountered", GpuFault.USER, 700),
+    ErrorText("an illegal memory access was encountered", GpuFault.ILLEGAL_ACCESS, 700),
     ErrorText("invalid configuration argument", GpuFault.USER, 9),
     ErrorText("invalid device function", GpuFault.USER, 98),
     ErrorText("invalid device ordinal", GpuFault.USER, 101),
@@ -110,7 +111,8 @@ CUDA_DRIVER = ErrorTextSource(
             GpuFault.HARDWARE, "CUDA_ERROR_SYSTEM_NOT_READY", "CUDA_ERROR_SYSTEM_DRIVER_MISMATCH"
         ),
         *_texts(GpuFault.STALLED_GPU, "CUDA_ERROR_LAUNCH_FAILED", "CUDA_ERROR_UNKNOWN"),
-        *_texts(GpuFault.USER, "CUDA_ERROR_ASSERT", "CUDA_ERROR_ILLEGAL_ADDRESS"),
+        *_texts(GpuFault.USER, "CUDA_ERROR_ASSERT"),
+        *_texts(GpuFault.ILLEGAL_ACCESS, "CUDA_ERROR_ILLEGAL_ADDRESS"),
         *_texts(GpuFault.MEMORY, "CUDA_ERROR_OUT_OF_MEMORY"),
     ),
 )
@@ -147,7 +149,7 @@ ROCR = ErrorTextSource(
         ),
         *_texts(GpuFault.STALLED_GPU, "reason :GPU Hang"),
         *_texts(
-            GpuFault.USER,
+            GpuFault.ILLEGAL_ACCESS,
             "Reason: Page not present or supervisor privilege",
             "Reason: Write access to a read-only page",
         ),
@@ -160,11 +162,11 @@ HIP_OTHERS = ErrorTextSource(
     (
         # Its text speaks of hardware, but a failed assert causes it.
         *_texts(GpuFault.USER, "HSA_STATUS_ERROR_EXCEPTION"),
+        *_texts(GpuFault.USER, "Device-side assertion `"),
         *_texts(
-            GpuFault.USER,
+            GpuFault.ILLEGAL_ACCESS,
             "HSA_STATUS_ERROR_MEMORY_APERTURE_VIOLATION",
             "HSA_STATUS_ERROR_MEMORY_FAULT",
-            "Device-side assertion `",
         ),
         *_texts(GpuFault.MEMORY, "HSA_STATUS_ERROR_OUT_OF_RESOURCES", "HIP out of memory"),
         *_texts(GpuFault.UNKNOWN, "HSA_STATUS_ERROR", "HIP error: "),

@@ -6,10 +6,10 @@ import pytest
 
 from orchestrator.jobs.model.entities import JobEvent
 from orchestrator.jobs.model.states import JobState
-from orchestrator.nodes.model.records import NodeChange
+from orchestrator.nodes.model.records import NodeChange, ServerCondition
 from orchestrator.nodes.rules.operator_requests import start_drill
 from orchestrator.nodes.rules.plan import NodePlan
-from tests.simulation.agents import BUG
+from tests.simulation.agents import BUG, ILLEGAL_ACCESS
 from tests.simulation.driver import Run
 from tests.simulation.group import SimGroup
 from tests.simulation.scenarios import (
@@ -205,6 +205,43 @@ def test_a_node_with_repeated_crashes_gets_a_health_check(run: Run) -> None:
     run.cluster.flaws["node1"] = "crash"
     wait_until(run, lambda: "node1" not in held_nodes(run))
     assert run.wait(600, lambda: "node1" in run.monitors.checked)
+
+
+@pytest.mark.parametrize("spare_nodes", [0, 1])
+def test_the_second_try_after_an_illegal_memory_access_gets_another_node(run: Run, spare_nodes: int) -> None:
+    training_on_gpus(run, spare_nodes=spare_nodes)
+    run.cluster.flaws["node1"] = "bad address"
+    assert recovers(run)
+    assert [start.nodes for start in rank_starts(run)[1:]] == [["node0", "node2"]]
+
+
+def test_an_illegal_memory_access_on_every_node_fails_the_job_and_blames_no_node(run: Run) -> None:
+    training_on_gpus(run)
+    run.cluster.flaws |= dict.fromkeys(run.cluster.node_ids, "bad address")
+    wait_until(run, lambda: job(run).state.final)
+    assert job(run).reason == "UserError"
+    assert len(rank_starts(run)) == 2
+    assert not any(record.strikes for record in run.store.nodes.records().values())
+
+
+@with_nodes(2)
+def test_without_a_free_node_three_illegal_memory_accesses_make_the_node_suspect(run: Run) -> None:
+    group = training_on_gpus(run)
+    for _ in range(3):
+        run.wait(30)
+        group.agents[1].ranks[0].end(run.clock.now(), exit_code=1, error=ILLEGAL_ACCESS)
+        assert recovers(run)
+    assert run.wait(600, lambda: run.store.nodes.records()["node1"].has_condition(ServerCondition.SUSPECT))
+
+
+@with_nodes(8)
+def test_a_script_with_sporadic_illegal_memory_accesses_moves_only_three_times_a_day(run: Run) -> None:
+    group = training_on_gpus(run, nodes=1)
+    for _ in range(4):
+        run.wait(30)
+        group.agents[0].ranks[0].end(run.clock.now(), exit_code=1, error=ILLEGAL_ACCESS)
+        assert recovers(run)
+    assert [incident.action for incident in incidents(run)] == ["replace_node"] * 3 + ["restart_in_place"]
 
 
 def test_a_job_avoids_a_node_whose_gpu_keeps_failing_without_an_xid(run: Run) -> None:

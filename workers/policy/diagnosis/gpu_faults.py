@@ -25,6 +25,7 @@ MEANINGS = {
     GpuFault.HARDWARE: _BROKEN,
     GpuFault.STALLED_GPU: _BROKEN,
     GpuFault.USER: (FailureClass.USER, FailureCause.EXCEPTION, ""),
+    GpuFault.ILLEGAL_ACCESS: (FailureClass.USER, FailureCause.ILLEGAL_ACCESS, ""),
     GpuFault.MEMORY: (FailureClass.OUT_OF_MEMORY, FailureCause.EXCEPTION, ""),
     GpuFault.LOST_PEER: _UNKNOWN,
     GpuFault.TIMEOUT: _UNKNOWN,
@@ -61,7 +62,8 @@ def find_gpu_fault(rank: RankReport) -> GpuFaultMatch | None:
     messages = [line for line in rank.error.traceback.splitlines() if not line.startswith(" ")]
     chained = find_fault("\n".join(messages))
     # The script may have caught and handled an earlier error of these kinds.
-    if chained is not None and chained.fault in (GpuFault.USER, GpuFault.MEMORY):
+    may_be_handled = (GpuFault.USER, GpuFault.ILLEGAL_ACCESS, GpuFault.MEMORY)
+    if chained is not None and chained.fault in may_be_handled:
         chained = None
     # After an ordinary exception, a printed GPU error is a consequence, unless the GPU is broken.
     if raised is None and printed is not None and MEANINGS[printed.fault] is not _BROKEN:

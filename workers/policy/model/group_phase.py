@@ -80,7 +80,9 @@ def _describe_state(group: Group) -> str:
             return ending.message or "all processes have ended"
         case Gathering(need=Need.BACKOFF):
             return _describe_delay(group)
-        case Gathering(need=Need.NODES) if not group.membership.spares:
+        case Gathering(need=Need.NODES) if (
+            group.membership.short_of_nodes_since and not group.membership.spares
+        ):
             limit = f"timeouts.replace_s = {group.spec.timeouts.replace_s:g} s"
             if group.broken_nodes:
                 limit = f"{BROKEN_S:g} s"

@@ -28,7 +28,8 @@ from workers.policy.model.group import Group
 
 OUT_OF_MEMORY_BUDGET = 3
 DISK_FULL_BUDGET = 3
-ERRORS = (FailureCause.EXCEPTION, FailureCause.EXIT_CODE)
+EXCEPTIONS = (FailureCause.EXCEPTION, FailureCause.ILLEGAL_ACCESS)
+ERRORS = (*EXCEPTIONS, FailureCause.EXIT_CODE)
 CRASHES = (*ERRORS, FailureCause.SIGNAL, FailureCause.HANG)  # a node or the script may cause these
 PAUSE_SHARE = 0.02  # of the time that the job has trained since its last error
 LONGEST_PAUSE_S = 180.0
@@ -359,7 +360,8 @@ def _is_other_exception(verdict: FailureVerdict, earlier: Failure) -> bool:
     Exit codes do not tell errors apart, so they never count as different.
     """
     return (
-        verdict.cause == earlier.cause == FailureCause.EXCEPTION
+        verdict.cause in EXCEPTIONS
+        and earlier.cause in EXCEPTIONS
         and shorten_signature(verdict.signature) != earlier.signature
     )
 

@@ -146,6 +146,25 @@ def await_active_nodes(
     return wait_for(group, observation, Need.NODES, now)
 
 
+def await_other_gpu(group: Group, observation: GroupObservation, now: float) -> Transition | None:
+    """After an illegal memory access, wait while another node may still come for the second try.
+
+    The server names the suspect, and grants a spare if one is free.
+    """
+    recovery = group.recovery
+    membership = group.membership
+    if recovery is None or recovery.incident.cause != FailureCause.ILLEGAL_ACCESS:
+        return None
+    # It takes the server one turn to name the suspect, and one to grant the spare.
+    may_get_spare = now - recovery.decided_at < 2 * GRANT_S
+    has_warming_spare = membership.suspect_index in group.spec.positions and any(
+        spare.warming_since is not None for spare in membership.spares
+    )
+    if membership.has_just_changed or not (may_get_spare or has_warming_spare):
+        return None
+    return wait_for(group, observation, Need.NODES, now)
+
+
 def _explain_giving_up(group: Group, observation: GroupObservation, now: float) -> str | None:
     """Return why the attempt stops waiting for nodes, or None if it waits on."""
     membership = group.membership

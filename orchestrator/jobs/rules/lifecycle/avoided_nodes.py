@@ -7,6 +7,9 @@ not change.
 The job avoids a node once that loss reaches ``tolerated_loss_s``, or after three crashes there. It
 asks for another node as for a spare. So it preempts no job, never shrinks, and trains on if no node
 is free. ``nodes.rules.suspects`` gives the avoided node a check.
+
+After an illegal memory access, the job leaves the node only for its second try. That gives the node
+no strike, because the script is the more likely cause.
 """
 
 from collections.abc import Sequence
@@ -178,17 +181,27 @@ TROUBLE_MESSAGES = {
 
 
 def find_unwanted_node(job: Job, attempt: Attempt, now: float) -> int | None:
-    """Return the index of the node that the job wants to leave, if any.
+    """Return the index of the node that the job wants to leave, if any."""
+    node_id = _find_illegal_access_node(job, now) or _find_last_avoided_node(job, now)
+    return next((place.index for place in attempt.nodes if place.node_id == node_id), None)
 
-    Only the last one that it avoided counts, or it could go back and forth between two.
-    """
+
+def _find_illegal_access_node(job: Job, now: float) -> str | None:
+    """Return the id of the node of an illegal memory access that the job is recovering from."""
+    if not job.open_incidents or job.open_incidents[-1].cause != FailureCause.ILLEGAL_ACCESS:
+        return None
+    recent_crashes = sum(now - crash.at < AVOID_S for crash in job.scheduling.node_history.crashes)
+    return job.open_incidents[-1].blamed_node if recent_crashes < MAX_AVOIDED else None
+
+
+def _find_last_avoided_node(job: Job, now: float) -> str | None:
+    """Only the last one counts, or the job could go back and forth between two."""
     history = job.scheduling.node_history
     if not history.avoided_nodes:
         return None
     if not _moves_without_loss(job) and all(now - c.at > NEXT_FAILURE_S for c in history.crashes):
         return None
-    node_id = history.avoided_nodes[-1].node_id
-    return next((place.index for place in attempt.nodes if place.node_id == node_id), None)
+    return history.avoided_nodes[-1].node_id
 
 
 def _moves_without_loss(job: Job) -> bool:
@@ -229,7 +242,7 @@ def _is_crash(incident: Incident) -> bool:
     # A hang that is classed as infrastructure comes from a SIGSTOP or an injected fault.
     if incident.cause == FailureCause.HANG:
         return incident.kind is FailureClass.UNKNOWN
-    return gives_strike(incident)
+    return incident.cause == FailureCause.ILLEGAL_ACCESS or gives_strike(incident)
 
 
 def _find_node_to_avoid(
