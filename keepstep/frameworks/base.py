@@ -35,7 +35,6 @@ if TYPE_CHECKING:
     from keepstep.common.agreement import KeyValueStore
     from keepstep.protocol.reasons import EventReason
     from keepstep.snapshot.sketch import LeafSelector
-    from keepstep.snapshot.writing.mutation_guard import OptimizerTensors
 
 
 class FrameworkAdapter(ABC):
@@ -172,9 +171,9 @@ class FrameworkAdapter(ABC):
 
     # -- copying large states of torch tensors during the next step
 
-    def steady(self, parts: dict[str, Any]) -> OptimizerTensors | None:
+    def steady(self, parts: dict[str, Any]) -> list[Any]:
         """Return the tensors that only an optimizer's update should change, if there are any."""
-        return None
+        return []
 
     def announce(self, gate: CopyGate) -> ExitStack | None:
         """Call the gate before each known change to steady tensors, until the result is closed.

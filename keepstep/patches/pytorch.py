@@ -132,10 +132,9 @@ BACKGROUND_COPIES = LibraryPatch(
     "copy snapshots while training goes on",
     {
         "torch": (
-            "_C.DisableTorchFunction Tensor._cdata UntypedStorage._share_fd_cpu_ "
+            "_C.DisableTorchFunction UntypedStorage._share_fd_cpu_ "
             "UntypedStorage._share_filename_cpu_"
         ),
-        "torch/_C/__init__.pyi": "_storage_Use_Count",
         "torch/_dynamo/symbolic_convert.py": "current_tx one_graph",
     },
     optional=True,

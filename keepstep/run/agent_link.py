@@ -111,20 +111,6 @@ class MetricPublisher:
                     value.wait()
             self.publish_arrived()
 
-    def settle_until(self, step: int) -> None:
-        """Like ``settle`` for the steps up to ``step``.
-
-        The thread that trains can publish meanwhile.
-        """
-        with self._lock:
-            pending = [
-                metrics for pending_step, _, metrics in self._pending if pending_step <= step
-            ]
-        for metrics in reversed(pending):
-            for value in _iter_pending_values(metrics):
-                value.wait()
-        self.publish_arrived()
-
     def salvage(self) -> None:
         """Publish what arrives within SALVAGE_S.
 

@@ -23,8 +23,7 @@ from keepstep.protocol.verification import (
     publish_digest,
 )
 from keepstep.run.training import Training
-from keepstep.snapshot.writing.frozen_arrays import fingerprint_tensors
-from keepstep.snapshot.writing.host_copy import host_bytes
+from keepstep.snapshot.writing.fingerprints import digest_on_host, fingerprint_tensors
 from keepstep.state.saved_stages import RankLocalState
 from keepstep.state.tree import CAPTURE_ERRORS, describe_leaf, flatten_tree, is_torch_tensor
 
@@ -111,9 +110,6 @@ class ReplicaDigester:
         publish_digest(self._shm, self._place.rank, self._last_digest, arrays)
 
 
-FREED = "the array's memory was freed"
-
-
 def digest_arrays(leaves: Sequence[tuple[str, Any]]) -> tuple[dict[str, int], int]:
     """Return (a digest by path, how many were taken on a device).
 
@@ -126,33 +122,9 @@ def digest_arrays(leaves: Sequence[tuple[str, Any]]) -> tuple[dict[str, int], in
         for index, (_, array) in enumerate(nonempty)
         if is_torch_tensor(array) and not array.is_cpu
     }
-    fingerprints = fingerprint_tensors(on_devices) if on_devices else {}
-    digests = {}
-    for index, (path, array) in enumerate(nonempty):
-        if index in fingerprints:
-            digests[path] = digest_bytes(repr(fingerprints[index]).encode())
-        else:
-            digests[path] = digest_on_host(array)
+    fingerprints = fingerprint_tensors(on_devices)
+    digests = {
+        path: fingerprints[index] if index in fingerprints else digest_on_host(array)
+        for index, (path, array) in enumerate(nonempty)
+    }
     return digests, len(fingerprints)
-
-
-def digest_on_host(array: Any) -> int:
-    """Return the digest of an array's elements. Raises ValueError if its memory was freed."""
-    import numpy as np
-
-    if 0 in array.shape:
-        return digest_bytes(b"")
-    if is_torch_tensor(array):
-        if not array.untyped_storage().nbytes():  # a view with an offset still has an address
-            raise ValueError(FREED)
-        # Hash the tensor's memory directly if its layout allows that. Otherwise make a dense copy.
-        data = host_bytes(array)
-        if data:
-            return digest_bytes(data)
-        dense = array.detach().cpu().resolve_conj().resolve_neg().contiguous()
-    else:
-        dense = np.ascontiguousarray(array)
-    data = host_bytes(dense)
-    if not data:
-        raise ValueError(FREED)
-    return digest_bytes(data)

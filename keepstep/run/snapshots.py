@@ -31,7 +31,7 @@ from keepstep.protocol.node_files import RoundFiles, RoundVerdict
 from keepstep.protocol.rank_config import RankConfig
 from keepstep.protocol.reasons import EventReason
 from keepstep.protocol.report import MeasuredSaves, ProtectionLevel, ProtectionReport
-from keepstep.run.agent_link import AgentLink, MetricPublisher
+from keepstep.run.agent_link import AgentLink
 from keepstep.run.background_copy import BackgroundCopier
 from keepstep.run.replica_digests import ReplicaDigester
 from keepstep.run.stages.sequence import LastSnapshots
@@ -44,9 +44,6 @@ from keepstep.snapshot.writing.admission import (
     no_capacity_error,
     shortage_warning,
 )
-from keepstep.snapshot.writing.device_to_host import has_pinned_tensor
-from keepstep.snapshot.writing.mutation_guard import OptimizerTensors
-from keepstep.snapshot.writing.slot_file import SnapshotDraft
 from keepstep.snapshot.writing.slot_rule import is_behind
 from keepstep.snapshot.writing.writer import SnapshotWriter
 from keepstep.state.saved_stages import RankLocalState
@@ -333,11 +330,6 @@ class Snapshotter:
                 # weights for an evaluation just when a checkpoint is due.
                 self._owed = Save.CHECKPOINT
             self._save.stall_s += async_copy.stall_s
-            if async_copy.download:
-                self._note_backlog(async_copy.backlog_s)
-        self._warn_if_copies_block()
-
-    def _warn_if_copies_block(self) -> None:
         if self.background.problem:
             self._agent.warn(EventReason.SNAPSHOTS_DEGRADED, "blocking", self.background.problem)
 
@@ -365,30 +357,19 @@ class Snapshotter:
         self._save.stall_s += time.perf_counter() - started_at
 
     def _copy_state(self, pin: bool, is_regular: bool, is_last: bool) -> None:
-        writer = self.writer
         # Begin a sketch, with which a restart from this snapshot can verify itself. A last snapshot
         # has no next step to record, so its sample only checks the weights for NaN.
         if is_last:
             self.verifier.sample_weights()
         else:
-            self.verifier.snapshot_begins(writer.list_steps(), pin)
-        # A thread can copy the "steady" tensors, which only an optimizer's update changes. Without
-        # any, the copy blocks.
-        optimizer_tensors = (
-            None
-            if is_last
-            else self.background.find_steady_tensors(self._training.parts, writer.shape_changes)
-        )
-        self._warn_if_copies_block()
-        if optimizer_tensors and self._start_background_copy(pin, optimizer_tensors):
-            return
+            self.verifier.snapshot_begins(self.writer.list_steps(), pin)
         if self._agent.device_queue:
             self._wait_for_device()
             # Publish the metrics that were still on the device, because a restart from this
             # snapshot never reports these steps again.
             self._agent.settle_metrics()
         self.verifier.store_sketches()
-        self._save_blocking(pin, is_regular, is_last)
+        self._save_state(pin, is_regular, is_last)
 
     def _wait_for_device(self) -> None:
         """Wait until the device has finished its queued work, which counts as training time."""
@@ -397,70 +378,39 @@ class Snapshotter:
         self._agent.device_queue.drain()
         waited_s = time.perf_counter() - started_at
         self._save.stall_s -= waited_s
-        self._note_backlog(waited_s)
-
-    def _note_backlog(self, waited_s: float) -> None:
-        """Spread a wait for the device over the steps since the last one."""
         step = self._training.job_steps
         self.backlog_s = waited_s / max(1, step - self._drained_at_step)
         self._drained_at_step = step
 
     @partial(STOPWATCH.timed, CHECKPOINT)
     @_without_gc()
-    def _start_background_copy(self, pin: bool, optimizer_tensors: OptimizerTensors) -> bool:
-        """Start a copy in the background. Return False if the snapshot must block."""
-        writer = self.writer
-        metrics = self._agent.metrics
-        step = self._training.job_steps
-        assert metrics is not None
-        shared, rank_local = self._capture(is_regular=True)
-        # A draft has the snapshot's layout and its slot, but no data yet. None: no slot is free.
-        with self._require_capacity(can_wait=True):
-            draft = writer.draft(
-                step,
-                *self._training.stage.pack(shared, rank_local, self._training.steps),
-                pin,
-                large=True,
-            )
-        # The device may still write to a tensor in pinned host memory.
-        if draft and self._agent.device_queue and has_pinned_tensor(draft.arrays):
-            self._wait_for_device()
-        if draft is None:
-            return False
-        # If this snapshot needs it, publish a digest with which the ranks' replicas are compared.
-        self.digester.check_snapshot(shared, draft.header.pinned)
-        commit = partial(
-            _commit_background_copy,
-            writer,
-            draft,
-            metrics,
-            self.verifier,
-            rank_local.nonfinite_since,
-        )
-        if not self.background.start(draft, optimizer_tensors, commit):
-            return False
-        self._warn_about_findings(shared, rank_local)
-        return True
-
-    @partial(STOPWATCH.timed, CHECKPOINT)
-    @_without_gc()
-    def _save_blocking(self, pin: bool, is_regular: bool, is_last: bool) -> None:
-        """Copy the state into a slot now."""
+    def _save_state(self, pin: bool, is_regular: bool, is_last: bool) -> None:
+        """Start a copy into a slot in the background, or else copy the state now."""
         training = self._training
         writer = self.writer
+        background = self.background
+        # A thread can copy the "steady" tensors, which only an optimizer's update changes.
+        steady = (
+            None
+            if is_last
+            else background.find_steady_tensors(training.parts, writer.shape_changes)
+        )
         shared, rank_local = self._capture(is_regular)
         # A draft has the snapshot's layout and its slot, but no data yet. None: no slot is free.
         with self._require_capacity(can_wait=not is_last):
             draft = writer.draft(
                 training.job_steps,
-                *self._training.stage.pack(shared, rank_local, training.steps),
+                *training.stage.pack(shared, rank_local, training.steps),
                 pin,
-                self.background.is_large,
+                background.is_large,
             )
         if draft:
             # Before a snapshot may become a checkpoint, publish a digest with which the replicas
             # are compared.
             self.digester.check_snapshot(shared, draft.header.pinned or is_last)
+        if draft and not (
+            steady and background.start(draft, steady, partial(writer.commit, draft))
+        ):
             with self._require_capacity(can_wait=not is_last):
                 writer.copy(draft)
             self.newest_step = training.job_steps
@@ -529,23 +479,3 @@ class Snapshotter:
         # Reset the writer's limit, so that the next snapshot looks for free memory again.
         writer.readmit()
         raise _MemoryInUse if will_get_more else refusal
-
-
-def _commit_background_copy(
-    writer: SnapshotWriter,
-    draft: SnapshotDraft,
-    metrics: MetricPublisher,
-    verifier: ResumeVerifier,
-    nonfinite_since: int,
-) -> None:
-    """Mark a background copy as complete, in its thread.
-
-    ``nonfinite_since`` is the step since which the metrics were NaN or infinite, or 0, as the copy
-    has recorded it. Metrics arrive late from a device. If those that have arrived meanwhile change
-    that step, the copy's record is wrong, so we drop the copy.
-    """
-    # Publish the metrics first: a restart from this snapshot never reports these steps again.
-    metrics.settle_until(draft.header.step)
-    verifier.store_sketches()
-    if metrics.nonfinite_since == nonfinite_since:
-        writer.commit(draft)

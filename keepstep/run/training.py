@@ -24,7 +24,7 @@ from keepstep.run.agent_link import AgentLink
 from keepstep.run.stages.caller import StageCaller
 from keepstep.run.stages.restore import FIXED_SHARDS, KEEPS_SIZE, find_indivisible_part
 from keepstep.run.stages.sequence import Stage
-from keepstep.snapshot.writing.host_copy import host_bytes
+from keepstep.state.arrays import host_bytes
 from keepstep.state.in_place import OriginalArrays, iter_leaves
 from keepstep.state.model_files import SOURCES, FolderRelocation, current_folders
 from keepstep.state.parts import is_new_state, refill_container

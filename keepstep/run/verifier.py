@@ -13,7 +13,6 @@ from __future__ import annotations
 import contextlib
 import os
 import sys
-import threading
 import time
 from collections import deque
 from collections.abc import Collection, Mapping
@@ -122,7 +121,6 @@ class ResumeVerifier:
         self._is_in_lockstep = False
         self._snapshot_sample: _BaseSample | None = None
         self._pending_sketches: deque[_PendingSketch] = deque()
-        self._lock = threading.RLock()  # the thread of a background copy stores sketches too
         # For each slot, the step of the snapshot whose sketch it holds; 0 if the slot is empty.
         self._base_step_by_slot = [0] * RANK_SLOTS
         # The step of the newest snapshot that was taken for a checkpoint.
@@ -253,28 +251,27 @@ class ResumeVerifier:
         self._take_sample({})
 
     def store_sketches(self) -> None:
-        """Store the sketches whose values have arrived. Any thread may call it."""
-        with self._lock:
-            self._check_arrived_samples_for_nan()
-            while self._pending_sketches and self._pending_sketches[0].after.has_arrived():
-                base, step, after = self._pending_sketches.popleft()
-                # A snapshot may have several candidates for its second sample. The first one in
-                # which the weights have changed completes the sketch.
-                if not base.has_sketch and has_trained(base.sample.wait(), after.wait()):
-                    base.has_sketch = True
-                    header = SketchHeader(
-                        base.step,
-                        step,
-                        self._place.generation,
-                        self._place.world_size,
-                        self._training.step_seconds,
-                        self._last_verification,
-                    )
-                    # ``kept_steps`` are the snapshots that a restart may still use, so their
-                    # sketches must not be overwritten.
-                    self._write_to_slot(
-                        SketchFile(header, base.sample.packed + after.packed), base.kept_steps
-                    )
+        """Store the sketches whose values have arrived."""
+        self._check_arrived_samples_for_nan()
+        while self._pending_sketches and self._pending_sketches[0].after.has_arrived():
+            base, step, after = self._pending_sketches.popleft()
+            # A snapshot may have several candidates for its second sample. The first one in
+            # which the weights have changed completes the sketch.
+            if not base.has_sketch and has_trained(base.sample.wait(), after.wait()):
+                base.has_sketch = True
+                header = SketchHeader(
+                    base.step,
+                    step,
+                    self._place.generation,
+                    self._place.world_size,
+                    self._training.step_seconds,
+                    self._last_verification,
+                )
+                # ``kept_steps`` are the snapshots that a restart may still use, so their
+                # sketches must not be overwritten.
+                self._write_to_slot(
+                    SketchFile(header, base.sample.packed + after.packed), base.kept_steps
+                )
 
     def _check_arrived_samples_for_nan(self) -> None:
         """Show on the status page whether the samples that have arrived are ruined by NaN.
@@ -439,8 +436,7 @@ class ResumeVerifier:
         if verification is not Verification.UNVERIFIED or self._last_verification is None:
             self._last_verification = verification
             header = replace(sketch.header, last_verification=verification)
-            with self._lock:
-                self._write_to_slot(replace(sketch, header=header), kept_steps=())
+            self._write_to_slot(replace(sketch, header=header), kept_steps=())
         self._publish_verdict(verification, step, f"Step {step} {detail}")
 
     def _publish_verdict(self, verification: Verification, step: int | None, detail: str) -> None:

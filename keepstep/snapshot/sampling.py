@@ -20,8 +20,14 @@ from keepstep.snapshot.sketch import (
     StateSample,
     pack_sample,
 )
-from keepstep.snapshot.writing.host_copy import host_bytes
-from keepstep.state.arrays import is_array, is_jax_array, is_number, isinstance_by_name, local_shard
+from keepstep.state.arrays import (
+    host_bytes,
+    is_array,
+    is_jax_array,
+    is_number,
+    isinstance_by_name,
+    local_shard,
+)
 from keepstep.state.parts import get_part_state
 
 if TYPE_CHECKING:

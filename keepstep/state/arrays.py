@@ -4,6 +4,7 @@ their values.
 
 from __future__ import annotations
 
+import ctypes
 import math
 import sys
 from functools import lru_cache
@@ -154,3 +155,24 @@ def sample_values(array: Any) -> Any:
         return picked.cpu().double().numpy()
     except (RuntimeError, TypeError, ValueError):
         return None
+
+
+def plain_address(array: Any) -> int | None:
+    """Return the address of the array's bytes, or None unless they are contiguous on the host."""
+    if hasattr(array, "data_ptr"):  # a torch tensor
+        # torch conjugates and negates lazily, so the bytes of such a tensor are not its values.
+        is_plain = (
+            array.is_cpu and array.is_contiguous() and not array.is_conj() and not array.is_neg()
+        )
+        return int(array.data_ptr()) if is_plain else None
+    return int(array.__array_interface__["data"][0]) if array.flags.c_contiguous else None
+
+
+def host_bytes(array: Any) -> Any:
+    """Return the bytes at the ``plain_address`` as a buffer, or None.
+
+    It does not keep the array alive. It runs no torch operation, which is slow in cold caches. And
+    after ``tensor.numpy()``, torch could never resize that storage again.
+    """
+    address = plain_address(array)
+    return (ctypes.c_char * array.nbytes).from_address(address) if address else None

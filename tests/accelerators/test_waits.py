@@ -60,7 +60,12 @@ def test_a_download_leaves_gaps_until_the_update_waits_for_it(simulated: WarmLau
 def test_only_the_updates_stream_waits_for_a_copy_in_the_background(simulated: WarmLauncher, shm: Path, case: str) -> None:
     rank = train_in_background(simulated, shm, case)
     assert rank["kept="] == "1 2 3 4 5 6 7"
-    assert rank["waits="].endswith(" 0 0 0")  # before that comes probation
+    assert rank["waits="] == "0 0 0 0 0 0 0"
+
+
+def test_a_write_from_another_stream_costs_that_snapshot(simulated: WarmLauncher, shm: Path) -> None:
+    assert train_in_background(simulated, shm, "overtakes")["kept="] == "1 2 3 5 6 7"
+    assert "changed model/trained after run.step of step 4" in simulated.text(0)
 
 
 @pytest.mark.exhaustive
@@ -77,8 +82,8 @@ def test_frozen_weights_are_compared_in_the_background(simulated: WarmLauncher, 
     assert train_in_background(simulated, shm, "frozen")["kept="] == "1 2 3 4 5 6 7"
 
 
-def test_a_copy_is_dropped_if_late_metrics_show_that_training_has_diverged(simulated: WarmLauncher, shm: Path) -> None:
-    assert train_in_background(simulated, shm, "diverges")["kept="] == "1 2 4 5 6 7"
+def test_a_copy_in_the_background_knows_from_late_metrics_that_training_has_diverged(simulated: WarmLauncher, shm: Path) -> None:
+    assert train_in_background(simulated, shm, "diverges")["kept="] == "1 2 3 4 5 6 7"
 
 
 def test_a_failed_script_gives_up_a_copy_on_a_stuck_device(simulated: WarmLauncher, shm: Path) -> None:

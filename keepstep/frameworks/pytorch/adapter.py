@@ -92,7 +92,7 @@ from keepstep.frameworks.pytorch.state.sharded import (
     refuse_unsharded,
     tensor_to_node,
 )
-from keepstep.frameworks.pytorch.state.steady_tensors import OptimizerTensorFinder, announce_updates
+from keepstep.frameworks.pytorch.state.steady_tensors import announce_updates, find_steady_tensors
 from keepstep.frameworks.pytorch.timing import TimingHooks
 from keepstep.frameworks.pytorch.wrappers import (
     find_ddp_modules,
@@ -102,7 +102,6 @@ from keepstep.frameworks.pytorch.wrappers import (
     unwrap_module,
 )
 from keepstep.patches.pytorch import (
-    BACKGROUND_COPIES,
     DEFAULT_STORE,
     FLIGHT_RECORDER,
     MODULES,
@@ -111,7 +110,6 @@ from keepstep.patches.pytorch import (
 )
 from keepstep.protocol.rank_config import RankConfig, RankPosition
 from keepstep.snapshot.sketch import LeafSelector
-from keepstep.snapshot.writing.mutation_guard import OptimizerTensors
 from keepstep.state.arrays import isinstance_by_name
 from keepstep.state.in_place import is_tree
 from keepstep.state.parts import (
@@ -177,7 +175,6 @@ class TorchAdapter(FrameworkAdapter):
         self.queue = None if self.device.type == "cpu" else TorchQueue(self.device)
         self._accumulation = AccumulationTracker()
         self._requires_grad = RequiresGradTracker({})
-        self._optimizer_tensor_finder = OptimizerTensorFinder()
         self._bucket_orders: dict[str, BucketOrder] = {}
         self.timing = TimingHooks(self.device) if launched else None
         if self.timing:
@@ -544,7 +541,7 @@ class TorchAdapter(FrameworkAdapter):
         for order in self._bucket_orders.values():
             order.step_finished()
 
-    def steady(self, parts: dict[str, Any]) -> OptimizerTensors | None:
+    def steady(self, parts: dict[str, Any]) -> list[torch.Tensor]:
         """Return the tensors that only an optimizer's update should change, if we can tell them.
 
         These are the weights and the optimizers' state. A snapshot may copy them in the background,
@@ -561,13 +558,7 @@ class TorchAdapter(FrameworkAdapter):
         engine_tensors = [
             tensor for engine in self._engines.values() for tensor in engine.list_steady_tensors()
         ]
-        steady_tensors: OptimizerTensors | None = BACKGROUND_COPIES.attempt(
-            self._optimizer_tensor_finder.find,
-            weights,
-            self._without_engines_optimizers(parts),
-            engine_tensors,
-        )
-        return steady_tensors
+        return find_steady_tensors(weights, self._without_engines_optimizers(parts), engine_tensors)
 
     def announce(self, gate: CopyGate) -> contextlib.ExitStack | None:
         return announce_updates(gate)

@@ -44,9 +44,10 @@ def devices_of(arrays: Sequence[Any]) -> set[torch.device]:
     return {device for device in devices if device.type == accelerator}
 
 
-def has_pinned_tensor(arrays: Sequence[Any]) -> bool:
-    """Whether a tensor is in pinned host memory, which a device's copy may still be filling."""
-    return any(array.is_pinned() for array in arrays if getattr(array, "is_cpu", False))
+def synchronize(devices: set[torch.device]) -> None:
+    """Wait for all streams of these devices."""
+    for device in devices:
+        sys.modules["torch"].accelerator.synchronize(device)
 
 
 def copy_to_host(parts: SectionCopies, devices: set[torch.device], is_locked: bool) -> list[Any]:
@@ -56,14 +57,10 @@ def copy_to_host(parts: SectionCopies, devices: set[torch.device], is_locked: bo
     in one list, in which each copied tensor is replaced by its view of the slot. ``is_locked`` says
     that the slot is page-locked.
     """
-    torch = sys.modules["torch"]
-    for device in devices:
-        # The script may still write on streams that we don't know.
-        torch.accelerator.synchronize(device)
-    with torch.no_grad():
+    synchronize(devices)  # the script may still write on streams that we don't know
+    with sys.modules["torch"].no_grad():
         result = _queue_copies(parts, devices, is_locked)
-    for device in devices:
-        torch.accelerator.synchronize(device)
+    synchronize(devices)
     return result
 
 
@@ -105,10 +102,10 @@ def _cut_into_pieces(target: Any, source: Any) -> Iterable[tuple[Any, Any]]:
 
 
 class SideStreamCopy:
-    """A download that another thread queues on side streams.
+    """A download that another thread queues on side streams, once the ``devices`` are idle.
 
-    It runs after all that the creating thread has queued so far. For each stream that had to wait
-    for it, ``holds`` has a timed event from before and after that wait.
+    For each stream that had to wait for it, ``holds`` has a timed event from before and after that
+    wait.
 
     It goes piece by piece, so that the script's own downloads get in between. Set ``hurry`` once
     training waits for it.
@@ -116,21 +113,11 @@ class SideStreamCopy:
 
     def __init__(self, devices: set[torch.device]) -> None:
         self._torch = sys.modules["torch"]
-        self._start_events = {
-            device: self._torch.accelerator.current_stream(device).record_event()
-            for device in devices
-        }
+        self._devices = devices
         self._done_events: dict[torch.device, torch.Event] = {}
         self.holds: dict[torch.Stream, tuple[torch.Event, torch.Event]] = {}
         self.hurry = threading.Event()
         self._queued_bytes = 0
-
-    def enter_side_streams(self) -> None:
-        """Move this thread to the side streams, for good."""
-        for device, ready in self._start_events.items():
-            self._torch.accelerator.set_device_index(device.index)  # a new thread would start GPU 0
-            self._torch.accelerator.set_stream(_side_stream(device))
-            _side_stream(device).wait_event(ready)
 
     def queue(self, parts: SectionCopies, is_locked: bool) -> list[Any]:
         """Queue the copies of the tensors into their slot, and return the arrays.
@@ -138,8 +125,12 @@ class SideStreamCopy:
         The result must hold no live tensor, which training could still change. So each copied
         tensor is replaced by its view of the slot, and tensors on the CPU are copied too, at once.
         """
-        devices = {*self._start_events, self._torch.device("cpu")}
+        for device in self._devices:
+            self._torch.accelerator.set_device_index(device.index)  # a new thread would start GPU 0
+            self._torch.accelerator.set_stream(_side_stream(device))
+        devices = {*self._devices, self._torch.device("cpu")}
         arrays = _queue_copies(parts, devices, is_locked, self._make_room)
+        self._done_events = self._record_events()
         # What is still on a device is frozen, and in the slot already. Replace it with a meta
         # tensor: if the slot's copy is damaged, it is too late to repair it from the live one.
         return [
@@ -155,17 +146,7 @@ class SideStreamCopy:
             _poll_events(self._record_events().values(), self.hurry)
 
     def _record_events(self) -> dict[torch.device, torch.Event]:
-        return {device: _side_stream(device).record_event() for device in self._start_events}
-
-    def fetch(self, *lists: Sequence[torch.Tensor]) -> list[list[torch.Tensor]]:
-        """Queue copies of these small tensors to the host, and mark the end of the download.
-
-        Return the copies. Their values are valid only once the download has finished.
-        """
-        fetched = [[tensor.to("cpu", non_blocking=True) for tensor in tensors] for tensors in lists]
-        self._fetched_tensors = lists  # otherwise another stream could reuse their memory
-        self._done_events = self._record_events()
-        return fetched
+        return {device: _side_stream(device).record_event() for device in self._devices}
 
     def poll(self, abandoned: threading.Event) -> bool:
         """Wait without spinning. Return whether the download has arrived."""

@@ -18,7 +18,7 @@ import contextlib
 import ctypes
 import mmap
 import sys
-from collections.abc import Hashable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
@@ -29,11 +29,9 @@ from keepstep.snapshot.layout import (
     SafetensorsLayout,
     block_checksums,
 )
-from keepstep.snapshot.writing.frozen_arrays import (
-    ArrayContent,
-    FrozenArrayDetector,
-    fingerprint_tensors,
-)
+from keepstep.snapshot.writing.fingerprints import fingerprint_tensors
+from keepstep.snapshot.writing.frozen_arrays import ArrayContent, FrozenArrayDetector
+from keepstep.state.arrays import plain_address
 from keepstep.state.tree import LeafSpec, numpy_type
 
 if TYPE_CHECKING:
@@ -116,7 +114,7 @@ class ArrayCopier:
             int, ArrayContent
         ] = {}  # what the last copy left in the image, by index
         # ``find_missing`` sets these two for the next copy.
-        self._fingerprints: dict[int, Hashable] = {}
+        self._fingerprints: dict[int, int] = {}
         self._already_in_image: set[int] = set()
 
     def _plan_batches(
@@ -160,7 +158,7 @@ class ArrayCopier:
             if large.path in self._frozen.paths and not getattr(arrays[large.index], "is_cpu", True)
         ]
         tensors = {large.index: arrays[large.index] for large in frozen_on_device}
-        self._fingerprints = fingerprint_tensors(tensors) if tensors else {}
+        self._fingerprints = fingerprint_tensors(tensors)
         self._already_in_image = set()
         for large in frozen_on_device:
             if large.index in self._fingerprints:
@@ -291,27 +289,6 @@ def _assign(view: Any, array: Any) -> None:
         view.copy_(array)
     else:
         view[...] = array
-
-
-def plain_address(array: Any) -> int | None:
-    """Return the address of the array's bytes, or None unless they are contiguous on the host."""
-    if hasattr(array, "data_ptr"):  # a torch tensor
-        # torch conjugates and negates lazily, so the bytes of such a tensor are not its values.
-        is_plain = (
-            array.is_cpu and array.is_contiguous() and not array.is_conj() and not array.is_neg()
-        )
-        return int(array.data_ptr()) if is_plain else None
-    return int(array.__array_interface__["data"][0]) if array.flags.c_contiguous else None
-
-
-def host_bytes(array: Any) -> Any:
-    """Return the bytes at the ``plain_address`` as a buffer, or None.
-
-    It does not keep the array alive. It runs no torch operation, which is slow in cold caches. And
-    after ``tensor.numpy()``, torch could never resize that storage again.
-    """
-    address = plain_address(array)
-    return (ctypes.c_char * array.nbytes).from_address(address) if address else None
 
 
 def _torch_view(memory: mmap.mmap, spec: LeafSpec, offset: int) -> torch.Tensor:

@@ -1,12 +1,14 @@
-"""Trains with a snapshot of each step in the background. Prints the steps that were kept, and those in which the host waited.
+"""Trains with a snapshot of each step in the background. Prints the steps that were kept, and the host's waits in the next ones.
 
 Arguments: "side" updates on another stream, "unguarded" removes the update's wait,
+"overtakes" writes on another stream before the fourth copy,
 "diverges" reports NaN, "fails" raises an error, "frozen" has large frozen weights, and "offloads" keeps a buffer on the host.
 """
 
 import contextlib
 import os
 import sys
+import threading
 from pathlib import Path
 
 import torch
@@ -16,7 +18,8 @@ import keepstep
 from keepstep.protocol.status_page import StatusPage
 from keepstep.snapshot.slots import list_snapshots
 from keepstep.snapshot.writing.device_to_host import SideStreamCopy
-from keepstep.snapshot.writing.mutation_guard import TensorProbe
+from keepstep.snapshot.writing.mutation_guard import MutationGuard
+from keepstep.snapshot.writing.slot_file import SnapshotDraft
 from tests.accelerators.counters import count
 from tests.keepstep.restored import read_snapshot
 
@@ -24,7 +27,7 @@ run, shm = keepstep.start(), Path(os.environ["KEEPSTEP_SHM"])
 if simulated := sys.modules.get("simulated_device"):
     simulated.is_slow = True  # no copy arrives before the update is queued
 else:
-    TensorProbe.first_difference = lambda *_: None  # without kernels, a reading holds random bytes
+    MutationGuard.find_change = lambda _: None  # without kernels, a fingerprint holds random bytes
 if "unguarded" in sys.argv:
     SideStreamCopy.hold_current_stream = lambda _: None
 size = 200 if "frozen" in sys.argv else 2
@@ -66,11 +69,24 @@ def check(step, values):
         kept.append(step)
 
 
+def overtake():
+    """Change one value on another stream, through an alias that no hook or version counter sees."""
+    with torch.Stream():
+        alias[3, 5] += 1
+    torch.accelerator.synchronize()
+    overtaken.set()
+
+
+if "overtakes" in sys.argv:
+    alias, overtaken, open_slot = weights["trained"].data, threading.Event(), SnapshotDraft.open
+    SnapshotDraft.open = lambda draft: (draft.header.step != 4 or overtaken.wait()) and open_slot(draft)
 frozen, kept, waited = weights["frozen"].detach().cpu(), [], []
 loss, values = train()
 for step in range(1, 8):
-    before = count("syncs")
     run.step(loss=loss)
+    if step == 4 and "overtakes" in sys.argv:
+        overtake()
+    before = count("syncs")
     if step == 4 and "fails" in sys.argv:
         raise RuntimeError("while the device is stuck")
     expected, (loss, values) = values, train()

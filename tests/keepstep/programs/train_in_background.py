@@ -32,7 +32,7 @@ def held_fill(draft, arrays):
     """Copy once the script lets it, or seems to wait for it."""
     reached.set()
     in_thread = threading.current_thread() is not threading.main_thread()
-    if in_thread and change_at and run.device.type == "cpu":
+    if in_thread and run.device.type == "cpu":
         go.wait(60 if draft.header.step == change_at and change in UNANNOUNCED else HOLD_S)
     fill(draft, arrays)
     copied[draft.header.step] = "thread" if in_thread else "blocking"
@@ -136,7 +136,7 @@ def late():
     one_element()
 
 
-UNANNOUNCED = {  # element (3, 5) is in no sample
+UNANNOUNCED = {
     "counted": lambda: nn.init.constant_(weight if how == "fully_shard" else weight[3, 5], 1),
     "moment": lambda: optimizer.state[weight]["exp_avg"].zero_(),
     "kernel": lambda: alias.mul_(0.5),
@@ -144,6 +144,7 @@ UNANNOUNCED = {  # element (3, 5) is in no sample
     "old_data": one_element,
     "old_numpy": one_element,
     "from_numpy": one_element,
+    "swapped_rows": lambda: alias.copy_(alias.flip(0)),
     "there_and_back": there_and_back,
 }
 CHANGES = UNANNOUNCED | {
@@ -189,8 +190,6 @@ while run.steps < STEPS and not (change == "term" and run.steps > change_at and 
     states[run.steps + 1] = contents([*layers.state_dict().values(), *moments])
     run._snapshots.wait_for_copy()
     check()
-    if change == "nothing" and how != "zero":  # gloo's thread may still hold what ZeRO has broadcast
-        assert not run.adapter.steady(run.parts).aliased
     go.clear()
     reached.clear()
     filled.clear()

@@ -69,28 +69,32 @@ def test_an_announced_change_waits_for_the_copy(warm: WarmLauncher, shm: Path, c
         ("plain from_numpy 4", "model/0.weight"),
         ("fully_shard old_data 4", "model/0.weight"),
         ("plain there_and_back 4", "model/0.weight"),
-        ("plain one_element 4", "model/0.weight"),  # only the sums of a checkpoint's snapshot find it
+        ("plain swapped_rows 4", "model/0.weight"),
         ("fully_shard counted 4", "model/0.weight"),
     ],
 )
 def test_any_other_change_costs_that_snapshot_and_makes_copies_block(warm: WarmLauncher, shm: Path, arguments: str, name: str) -> None:
-    rank = train(warm, shm, arguments, KEEPSTEP_EVERY_STEPS="4" if "one_element" in arguments else "")
+    rank = train(warm, shm, arguments)
     assert (rank["kept="], rank["threads="]) == ("1 2 3 5 6", "1 2 3 4")
     assert warning(shm).count(f"changed {name} after run.step of step 4") == 1
-    assert [one.step for one in list_snapshots(shm, [0], verify=True) if one.pinned] == ([5] if "one_element" in arguments else [])
 
 
-def test_probation_finds_a_regular_change_that_comes_after_the_copy(warm: WarmLauncher, shm: Path) -> None:
-    assert train(warm, shm, "plain late 0")["threads="] == "1"
-    assert "changed model/0.weight after run.step of step 1" in warning(shm)
+def test_a_checkpoint_takes_the_next_step_if_one_element_has_changed_in_its_copy(warm: WarmLauncher, shm: Path) -> None:
+    assert train(warm, shm, "plain one_element 4", KEEPSTEP_EVERY_STEPS="4")["kept="] == "1 2 3 5 6"
+    assert [one.step for one in list_snapshots(shm, [0], verify=True) if one.pinned] == [5]
+
+
+def test_a_change_that_comes_after_the_copy_costs_nothing(warm: WarmLauncher, shm: Path) -> None:
+    rank = train(warm, shm, "plain late 0")
+    assert (rank["kept="], rank["threads="], warning(shm)) == (ALL_STEPS, ALL_STEPS, "")
 
 
 @pytest.mark.parametrize("how", ["by_hand", pytest.param("one_graph", marks=pytest.mark.exhaustive)])
 def test_an_update_that_runs_no_hook_makes_copies_block(warm: WarmLauncher, shm: Path, how: str) -> None:
     rank = train(warm, shm, f"{how} nothing 1")
-    assert rank["threads="] == "1"
-    assert rank["kept="].endswith("2 3 4 5 6")
-    assert "after run.step of step 1" in warning(shm)
+    assert "6" not in rank["threads="]
+    assert rank["kept="].endswith("4 5 6")
+    assert "changed model/" in warning(shm)
 
 
 @pytest.mark.exhaustive

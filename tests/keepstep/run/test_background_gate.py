@@ -11,8 +11,6 @@ from typing import Any
 import pytest
 import torch
 from torch._subclasses.fake_tensor import FakeTensorMode
-from torch.overrides import TorchFunctionMode
-from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils.checkpoint import checkpoint, create_selective_checkpoint_contexts
 
 from keepstep.run.api import Run
@@ -51,7 +49,7 @@ def run(shm: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Run]:
 
 @pytest.mark.filterwarnings("ignore:.*torch.jit.trace")
 @pytest.mark.parametrize("forward", [selectively_checkpointed, estimated_first, traced])
-def test_a_forward_pass_that_uses_data_sees_nothing_of_the_probation(run: Run, forward: Callable[[LinearThatReadsData], Any]) -> None:
+def test_a_forward_pass_that_uses_data_sees_nothing_of_the_copy(run: Run, forward: Callable[[LinearThatReadsData], Any]) -> None:
     model = LinearThatReadsData(8, 8)
     optimizer = torch.optim.SGD(model.parameters())
     run.restore(model=model, optimizer=optimizer)
@@ -59,8 +57,8 @@ def test_a_forward_pass_that_uses_data_sees_nothing_of_the_probation(run: Run, f
         forward(model).sum().backward()
         optimizer.step()
         run.step()
-    background = run._snapshots.background
-    assert (background._probation_updates_left, background.problem) == (0, None)
+    run._snapshots.wait_for_copy()
+    assert (run._snapshots.newest_step, run._snapshots.background.problem) == (3, None)
 
 
 class FixedDispatchTensor(torch.Tensor):
@@ -110,14 +108,13 @@ def test_a_tensor_that_moves_is_read_at_its_new_place_and_its_old_memory_is_free
 
 
 @pytest.mark.timeout(30)
-def test_a_signal_handler_may_read_weights_while_the_update_waits_for_the_copy(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("keepstep.run.background_copy.SLOWEST_WRITE", 1.0)  # or the thread may compare the versions first
+def test_a_signal_handler_may_read_weights_while_the_update_waits_for_the_copy(run: Run) -> None:
     model, read = LinearThatReadsData(8, 8), []
     optimizer = torch.optim.SGD(model.parameters())
     run.restore(model=model, optimizer=optimizer)
     run.step()
     before = signal.signal(signal.SIGUSR2, lambda *_: read.append(model.weight.detach().numpy()))
-    sys.setprofile(lambda frame, *_: frame.f_code.co_name == "counted_change" and not read and signal.raise_signal(signal.SIGUSR2))
+    sys.setprofile(lambda frame, *_: frame.f_code.co_name == "_await_release" and not read and signal.raise_signal(signal.SIGUSR2))
     try:
         optimizer.step()
     finally:
@@ -125,18 +122,3 @@ def test_a_signal_handler_may_read_weights_while_the_update_waits_for_the_copy(r
         signal.signal(signal.SIGUSR2, before)
     run._snapshots.wait_for_copy()
     assert (len(read), run._snapshots.newest_step) == (1, 1)
-
-
-@pytest.mark.parametrize("kind", [TorchDispatchMode, TorchFunctionMode])
-def test_a_mode_that_inspects_tensors_gets_none_that_reaches_into_other_memory(run: Run, kind: Any) -> None:
-    model, sizes = LinearThatReadsData(8, 8), set()
-
-    def inspect(_: Any, function: Any, types: Any, args: Any = (), options: Any = None) -> Any:
-        sizes.update(one.numel() for one in args if isinstance(one, torch.Tensor) and one.dtype == torch.int32)
-        return function(*args, **options or {})
-
-    run.restore(model=model, optimizer=torch.optim.SGD(model.parameters()))
-    with type("Inspecting", (kind,), {"__torch_dispatch__" if kind is TorchDispatchMode else "__torch_function__": inspect})():
-        run.step()
-    assert run._snapshots.background.async_copy
-    assert max(sizes) <= model.weight.numel()

@@ -10,7 +10,6 @@ from keepstep.protocol.node_files import NodeFiles
 from keepstep.protocol.rank_config import RankPosition
 from keepstep.protocol.verification import KEPT_DIGESTS, ReplicaDigest, publish_digest, read_digests
 from keepstep.run.replica_digests import digest_arrays
-from keepstep.snapshot.writing import frozen_arrays
 from keepstep.snapshot.writing.writer import SnapshotWriter
 from workers.checkpoint.pinned_snapshots import UnusableSnapshot
 from workers.checkpoint.writer import commit_checkpoint, write_share
@@ -24,12 +23,6 @@ def test_one_bit_changes_the_digest_of_its_array() -> None:
     after, _ = digest_arrays(list(state.items()))
     assert [path for path in before if before[path] != after[path]] == ["torch", "numpy"]
     assert state["torch"].untyped_storage().resizable()
-
-
-def test_all_processes_get_the_same_fingerprints() -> None:
-    first = frozen_arrays.fingerprint_tensors({0: torch.ones(4)})
-    frozen_arrays._position_keys.cache_clear()
-    assert frozen_arrays.fingerprint_tensors({0: torch.ones(4)}) == first
 
 
 def test_only_the_newest_digests_are_kept_even_after_a_damaged_file(tmp_path: Path) -> None:

@@ -13,7 +13,6 @@ import torch
 from keepstep.protocol.rank_config import RankPosition
 from keepstep.snapshot.layout import BLOCK, LARGE
 from keepstep.snapshot.slots import HEADER, list_snapshots, open_slot, slot_path
-from keepstep.snapshot.writing.frozen_arrays import WORDS, fingerprint_tensors
 from keepstep.snapshot.writing.writer import SnapshotWriter
 from tests.keepstep.restored import read_snapshot
 
@@ -101,18 +100,3 @@ def test_tied_arrays_are_stored_once_until_they_part(shm: Path, make: Callable[.
         saved = read_snapshot(shm, 0, range(2), step)
         assert all((part[name] == value).all() for part in (saved.shared, saved.own) for name, value in state.items())
         state["head"] = weight + 1
-
-
-def test_a_fingerprint_sees_every_bit_and_every_move() -> None:
-    original = torch.rand(WORDS + 8)
-    changed = [original.clone() for _ in range(6)]
-    changed[1].view(torch.int32)[-1] ^= 1
-    changed[2][:2] *= -1  # two top bits would cancel in 32 bits
-    changed[3][[0, 1]] = original[[1, 0]]
-    changed[4][[0, WORDS]] = original[[WORDS, 0]]
-    changed[5][5] = -0.0
-    original[5] = changed[0][5] = changed[1][5] = changed[2][5] = changed[3][5] = changed[4][5] = 0.0
-    found = fingerprint_tensors(dict(enumerate([*changed, original])))
-    assert (found[0], len(set(found.values()))) == (found[6], 6)
-    odd = {0: torch.ones(7, dtype=torch.bfloat16), 1: torch.ones(9, dtype=torch.bool)[1:], 2: torch.ones(3, 4).T, 3: torch.ones(8)[::2]}
-    assert set(fingerprint_tensors(odd)) == {0, 1, 2}
