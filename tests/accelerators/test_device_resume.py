@@ -37,6 +37,12 @@ def test_every_case_resumes_bit_for_bit(simulated: WarmLauncher, shm: Path) -> N
     assert resumed == undisturbed
 
 
+def test_offloaded_moments_never_reach_the_device(simulated: WarmLauncher, shm: Path) -> None:
+    simulated.run(shm, 1, f"{PROGRAMS}/offloaded.py", [0])
+    (rank,) = simulated.run(shm, 1, f"{PROGRAMS}/offloaded.py", [0], restore_from_memory(1))
+    assert (rank["moments="], rank["uploads="]) == ("3", "0")
+
+
 def test_a_new_rank_gets_its_own_device_and_random_numbers(simulated: WarmLauncher, shm: Path, tmp_path: Path) -> None:
     program = f"{PROGRAMS}/device_draws.py"
     simulated.run(shm, 1, program, [0])

@@ -251,14 +251,23 @@ def allocate_tensor(value: Any, param: torch.Tensor, upload: bool) -> torch.Tens
     if not isinstance(param, DTensor):
         return None
     local = torch.empty(param._local_tensor.shape, dtype=piece.dtype, device=param.device)
-    return DTensor.from_local(
-        local,
-        param.device_mesh,
-        param.placements,
-        run_check=False,
-        shape=param.shape,
-        stride=param.stride(),
-    )
+    return _wrap_shard(local, param.device_mesh, param.placements, param.shape, param.stride())
+
+
+def _wrap_shard(
+    local: torch.Tensor,
+    mesh: DeviceMesh,
+    placements: Sequence[Placement],
+    shape: torch.Size,
+    stride: tuple[int, ...],
+) -> DTensor:
+    """Return a DTensor whose shard stays on its device, which is the CPU with offloading.
+
+    ``from_local`` would move any shard but a meta tensor to the device of the mesh.
+    """
+    meta = torch.empty(local.shape, dtype=local.dtype, device="meta")
+    layout = DTensor.from_local(meta, mesh, placements, run_check=False, shape=shape, stride=stride)
+    return DTensor(local, layout._spec, requires_grad=False)
 
 
 def fit_layout(path: str, value: Any, live: Any, device: torch.device | None = None) -> Any:
@@ -326,9 +335,7 @@ def _convert_node(node: dict[str, Any], live: Any, device: torch.device) -> torc
         else None
     )
     local = _read_local_shard(node, live, box, placements, device)
-    return DTensor.from_local(
-        local, live.device_mesh, placements, run_check=False, shape=shape, stride=tuple(stride)
-    )
+    return _wrap_shard(local, live.device_mesh, placements, shape, tuple(stride))
 
 
 def _read_local_shard(
