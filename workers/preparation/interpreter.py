@@ -172,12 +172,7 @@ def find_interpreter(
     """
     runtime = preparation.spec.runtime
     assert runtime is not None
-    if runtime.venv is not None and not os.access(f"{runtime.venv}/bin/python", os.X_OK):
-        raise UnusableJob(
-            f"runtime.venv: {runtime.venv}/bin/python does not exist on this node; "
-            "name an environment that all nodes see"
-        )
-    path = sys.executable if runtime.venv is None else f"{runtime.venv}/bin/python"
+    path = sys.executable if runtime.venv is None else _find_python_in(runtime.venv)
     default = _describe_interpreter(preparation, path)
     if version is None or default.has_version(version):
         return default
@@ -188,6 +183,17 @@ def find_interpreter(
             "so it cannot inherit those packages"
         )
     return _describe_interpreter(preparation, _find_other_python(preparation, uv, version))
+
+
+def _find_python_in(venv: str) -> str:
+    """Return the Python of an environment. That of a system may have only the name python3."""
+    for name in ("python", "python3"):
+        if os.access(f"{venv}/bin/{name}", os.X_OK):
+            return f"{venv}/bin/{name}"
+    raise UnusableJob(
+        f"runtime.venv: {venv}/bin/python does not exist on this node; "
+        "name an environment that all nodes see"
+    )
 
 
 def _find_other_python(preparation: PreparationContext, uv: UvRunner, version: str) -> str:

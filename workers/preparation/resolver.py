@@ -14,6 +14,7 @@ import tempfile
 import time
 import tomllib
 from collections.abc import Callable
+from ctypes.util import find_library
 from dataclasses import dataclass, field, replace
 from functools import partial
 from importlib.metadata import Distribution
@@ -222,7 +223,6 @@ REUSE_S = 600.0  # equal jobs share a resolution for at most this long
 # Beside the copy of the code.
 STAND_INS = "installed"
 EXCLUDED = "excluded.txt"
-RANK_REQUIREMENTS = ("numpy>=1.23", "xxhash>=3")  # a rank gets KeepStep itself from the node
 
 
 def resolve_job_lock(
@@ -359,6 +359,7 @@ def _resolve(
     if runtime.inherits:
         frameworks = [canonicalize_name(module) for module in interpreter.frameworks]
     requirements.lines += _list_missing_frameworks(spec.framework, requirements.names, frameworks)
+    requirements.lines += _list_rank_requirements(runtime, uv)
     without_metadata = set(frameworks) - installed.keys() - requirements.names
     (scratch / EXCLUDED).write_text("\n".join(["keepstep", "keepstep-server", *without_metadata]))
     write_stand_ins(interpreter, installed, scratch / STAND_INS)
@@ -419,6 +420,17 @@ def _add_sources(
     )
     sources_sha256 = working_dir.hash_bundle_paths(bundle_url, sources)
     return replace(job_lock, sources=sources, sources_sha256=sources_sha256)
+
+
+def _list_rank_requirements(runtime: RuntimeSpec, uv: UvRunner) -> list[str]:
+    """Return the packages that KeepStep needs in a rank. The rank gets KeepStep from the node.
+
+    Few environments have xxhash. Without a network, the system's library of that name serves.
+    """
+    is_offline = "UV_OFFLINE" in uv.variables and runtime.image is None
+    return (
+        ["numpy>=1.23"] if is_offline and find_library("xxhash") else ["numpy>=1.23", "xxhash>=3"]
+    )
 
 
 def _list_missing_frameworks(framework: str, asked: set[str], importable: list[str]) -> list[str]:
@@ -529,9 +541,7 @@ def _compile_lock(
     # Blank the job's own uv.toml. We unpack the job's code only if its requirements need it, and
     # uv's settings must not depend on that.
     (code / "uv.toml").write_text("")
-    (code / ".keepstep.in").write_text(
-        "\n".join([*requirements.lines, *RANK_REQUIREMENTS, "-c .keepstep.kept"])
-    )
+    (code / ".keepstep.in").write_text("\n".join([*requirements.lines, "-c .keepstep.kept"]))
     # A stored lock has placeholders for the secrets in its URLs, so fill them in for uv.
     if parent_lock:
         parent_lock = lock.with_secrets(parent_lock, uv.secrets)

@@ -6,6 +6,7 @@ import sys
 import tarfile
 from collections.abc import Iterator
 from contextlib import closing
+from ctypes.util import find_library
 from pathlib import Path
 
 import pytest
@@ -64,6 +65,18 @@ def test_packages_are_chosen_to_fit_what_is_importable(node: Node, index: Index,
     assert node.preparations[-1].package_conflicts.startswith("The job has addon 1.0, because 3.0 does not fit")
     node.prepare(job(tmp_path, venv=venv, packages=("addon<2",)))
     assert not node.preparations[-1].package_conflicts
+
+
+@pytest.mark.skipif(not find_library("xxhash"), reason="the system has no libxxhash")
+def test_an_offline_job_needs_no_package_xxhash(node: Node, venv: str, index: Index, tmp_path: Path) -> None:
+    subprocess.run([find_uv_bin(), "pip", "install", "-qn", "-p", venv, "--default-index", index.url, "numpy"], check=True)
+    runtime = node.prepare(job(tmp_path, changes={"env": {"UV_OFFLINE": "1"}}, venv=venv))
+    assert list(Path(runtime.env["VIRTUAL_ENV"]).glob("lib/*/site-packages/*-info")) == []
+
+
+def test_an_environment_may_have_only_the_name_python3(node: Node, venv: str, tmp_path: Path) -> None:
+    Path(venv, "bin/python").replace(Path(venv, "bin/python3"))
+    assert version(node.prepare(job(tmp_path, venv=venv)), "torch") == "1.0"
 
 
 def test_a_pin_replaces_only_its_own_framework_and_is_reported(node: Node, index: Index, venv: str, tmp_path: Path) -> None:
