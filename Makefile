@@ -91,8 +91,8 @@ check: $(VENV)/.all  ## check lint, format, types and the direction of imports
 	$(BIN)/mypy
 	$(BIN)/lint-imports
 
-gpu: $(VENV)/.all  ## check a real GPU node, and kill a job of each framework on it
-	$(BIN)/keepstep doctor --gpu; doctor=$$?; $(PYTHON) -m pytest tests/cluster/gpus/test_gpu.py -k cuda -rs $(ARGS) && exit $$doctor
+gpu: $(VENV)/.demo  ## kill and resume each kind of job on this machine's GPUs, with the PyTorch on your PATH
+	$(BIN)/keepstep doctor --gpu --full $(ARGS)
 
 PAGES = README.md CHANGELOG.md SECURITY.md docs/*.md docs/*/*.md deploy/README.md deploy/*/README.md
 # Pictures, examples and other files that the pages link to. Zensical does not check links to such files, but cp fails if one is missing.

@@ -1,6 +1,6 @@
 """Measures the CPU time that one snapshot takes from the training thread, with as many tensors as real models have.
 
-The tensors are small, because a thread copies their bytes in the background. ``simulated_month.py`` uses these figures.
+The tensors are small, because a GPU reads their bytes quickly, and a thread copies them. ``simulated_month.py`` uses these figures.
 """
 
 import os
@@ -18,7 +18,6 @@ from keepstep.protocol.node_files import NodeFiles
 from keepstep.protocol.rank_config import BACKGROUND_VARIABLE, read_environment
 from keepstep.protocol.status_page import StatusPage
 from keepstep.run.api import Run
-from keepstep.snapshot.writing import mutation_guard
 
 WIDTH = 128
 STEPS, WARM_UP = 20, 5
@@ -63,7 +62,6 @@ def measure_idle_s(model: nn.Module, optimizer: torch.optim.Optimizer) -> float:
 
 def main() -> None:
     os.environ[BACKGROUND_VARIABLE] = "1"
-    mutation_guard._plan_gather = lambda group: None  # that shortcut exists only for tensors on a CPU
     distributed.init_process_group("gloo", store=distributed.HashStore(), rank=0, world_size=1)
     for name, build in {"ResNet-50": build_resnet, "8B": lambda: build_llama(32), "70B": lambda: build_llama(80)}.items():
         print(f"{name}: {1000 * measure_idle_s(*build()):.1f} ms per snapshot")

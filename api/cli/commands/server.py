@@ -384,12 +384,29 @@ def doctor(
             "--gpu", help="Test training and recovery on this machine's idle GPUs instead."
         ),
     ] = False,
+    full: Annotated[
+        bool,
+        typer.Option(
+            "--full", help="Also test FSDP, mixed precision, trainers and JAX; implies --gpu."
+        ),
+    ] = False,
+    venv: Annotated[
+        Path | None,
+        typer.Option(
+            exists=True,
+            file_okay=False,
+            help="The virtual or conda environment that has your PyTorch; implies --gpu. "
+            "Default: that of `python` on your PATH, or else KeepStep's own.",
+        ),
+    ] = None,
+    # Tests run the same cases without a GPU.
+    cpu: Annotated[bool, typer.Option("--cpu", hidden=True)] = False,
     state_gb: Annotated[
         float | None,
         typer.Option(
             min=0.01,
             max=10**6,
-            help="Test with a training state of this size, over all GPUs; implies --gpu. "
+            help="Measure a training state of this size, over all GPUs; implies --gpu. "
             "Default: 4 GB per GPU, or what fits.",
         ),
     ] = None,
@@ -402,13 +419,13 @@ def doctor(
     nodes are. A machine that has joined checks only itself.
 
     With --gpu, it starts a temporary cluster, trains on the GPUs, and checks how KeepStep handles a
-    kill, a hang and an error in the script. It also measures what steps, snapshots and a checkpoint
-    cost. That takes a few minutes. You can paste the result into a bug report.
+    kill, a hang and an error in the script. It also measures what steps, saves and a restart cost.
+    That takes a few minutes, and needs no network. You can paste the result into a bug report.
     """
-    if gpu or state_gb:
+    if gpu or full or venv or state_gb:
         from api.cli.gpu_doctor.command import run_gpu_doctor
 
-        raise typer.Exit(run_gpu_doctor(state_gb, as_json))
+        raise typer.Exit(run_gpu_doctor(venv, state_gb, full, cpu, as_json))
     from api.cli.doctor import examine_all
 
     settings = load_settings(state_dir)

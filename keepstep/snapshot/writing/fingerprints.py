@@ -36,7 +36,7 @@ def fingerprint_tensors(tensors: Mapping[int, torch.Tensor]) -> dict[int, int]:
     indices_by_device = defaultdict(list)
     for index, tensor in tensors.items():
         indices_by_device[tensor.device].append(index)
-    fingerprints = {}
+    fingerprints: dict[int, int] = {}
     for indices in indices_by_device.values():
         torch = sys.modules["torch"]
         try:
@@ -49,11 +49,11 @@ def fingerprint_tensors(tensors: Mapping[int, torch.Tensor]) -> dict[int, int]:
     return fingerprints
 
 
-def _summarize(tensor: torch.Tensor) -> torch.Tensor:
+def _summarize(tensor: torch.Tensor) -> Any:
     """Return as bytes the sums of a tensor's rows and columns, and the rest beyond that square."""
     torch = sys.modules["torch"]
     dense = tensor.detach().resolve_conj().resolve_neg().contiguous()
-    data: torch.Tensor = dense.as_strided((dense.numel(),), (1,)).view(torch.uint8)
+    data = dense.as_strided((dense.numel(),), (1,)).view(torch.uint8)
     if len(data) < LARGE:
         return data
     if data.storage_offset() % WORD_BYTES:
@@ -63,8 +63,7 @@ def _summarize(tensor: torch.Tensor) -> torch.Tensor:
     square_bytes = side * side * WORD_BYTES
     square = data[:square_bytes].view(torch.int64).view(side, side)
     sums = [square.sum(axis).view(torch.uint8) for axis in (0, 1)]
-    summary: torch.Tensor = torch.cat([*sums, data[square_bytes:]])
-    return summary
+    return torch.cat([*sums, data[square_bytes:]])
 
 
 def digest_on_host(array: Any) -> int:

@@ -1,14 +1,19 @@
-"""The job of `keepstep doctor --gpu` runs on the CUDA build of PyTorch."""
+"""The GPT of `keepstep doctor --gpu` runs on the CUDA build of PyTorch, with its settings for GPUs."""
+
+import sys
 
 import pytest
 
-from api.cli.gpu_doctor.command import run_bare
+from api.cli.gpu_doctor import jobs
+from api.cli.gpu_doctor.cases import Case
 
 
-def test_the_bare_run_times_its_steps_on_each_gpu(stand_in: dict[str, str], monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("options", ["--deterministic --side-stream", "--wrap fsdp", "--wrap offload", "--dtype float16"])
+def test_the_bare_run_reports_its_steps_on_each_gpu(stand_in, monkeypatch, tmp_path, options):
     for name, value in (stand_in | {"CUDA_VISIBLE_DEVICES": "3,1"}).items():
         monkeypatch.setenv(name, value)
-    bare = run_bare(2, ["8000000", "CUDA_VISIBLE_DEVICES"])
+    case = Case("tiny", f"gpt.py --width 64 --layers 1 {options}", faults=(), last_steps=3)
+    bare = jobs.Testbed(None, tmp_path, sys.prefix, gpus=2).run_bare(case)
     assert bare.problem is None, bare.log
-    assert bare.values_by_rank("gpu") == ["3", "1"]
-    assert [len(times) for times in bare.values_by_rank("began_at")] == [30, 30]
+    assert bare.newest_by_rank("device") == {0: "cuda:0", 1: "cuda:1"}
+    assert bare.newest_by_rank("step") == {0: 3, 1: 3}

@@ -11,37 +11,32 @@ from typing import Any
 
 import pytest
 
-from api.cli.gpu_doctor.checks import (
-    CHECKPOINT_STEP,
-    SNAPSHOT_EVERY,
-    DetectedGpu,
-    DoctorJobResult,
-    judge_fault,
-    judge_machine,
-    judge_size,
-    judge_timing,
-    judge_training,
-)
-from api.cli.gpu_doctor.command import describe_machine, redact_private_data
+from api.cli.gpu_doctor.cases import Case
+from api.cli.gpu_doctor.checks import DetectedGpu, Inventory, judge_machine, judge_size, skip_case
+from api.cli.gpu_doctor.machine import describe_machine, find_inventory, redact_private_data
+from api.cli.gpu_doctor.verdicts import HANG_LIMIT_S, CaseResult, judge_case, judge_costs
 
 GB = 10**9
 IDLE, BUSY = DetectedGpu("0", "H100", 80 * GB, False), DetectedGpu("1", "H100", 80 * GB, True)
-RANK = {"halfway": "aa", "weights": "bb", "finite": True}
-HEALTHY_JOB = DoctorJobResult(None, [RANK | {"gpu": "2"}, RANK | {"gpu": "3"}], log="the last line")
 KILL = {
-    "class": "infrastructure", "cause": "signal", "blamed_rank": 1, "drill": "kill", "message": "killed", "excerpt": "", "last_step": 6,
-    "phases_ms": {"detect": 9000.0}, "recovery_seconds": 12.0, "lost_steps": 0, "restored_from": "memory", "verification": "exact",
+    "class": "infrastructure", "cause": "signal", "blamed_rank": 1, "message": "killed", "phases_ms": {"detect": 9000.0},
+    "restored_from": "memory", "verification": "exact", "verification_detail": "",
 }  # fmt: skip
-ASSERT = KILL | {"class": "user_error", "cause": "exception", "drill": None}
-INCIDENTS = {"kill": KILL, "hang": KILL | {"cause": "hang", "drill": "hang"}, "assert": ASSERT}
+CLOSE, UNVERIFIED, DIFFERS = ({"verification": verdict} for verdict in ("close", "unverified", "differs"))
+ASSERT = {"class": "user_error", "cause": "exception", "verification": None}
+EXACT = Case("exact", "", is_exact=True)
+TEN_KILLS = Case("ten kills", "", ("kill",) * 10)
+FORGETS = Case("forgets", "", ("forget data",))
+FREEZES = Case("freezes", "", ("freeze",))
+ASSERTS = Case("asserts", "", ("assert",))
 
 
-def with_last_rank(job: DoctorJobResult = HEALTHY_JOB, **values: Any) -> DoctorJobResult:
-    return replace(job, ranks=[job.ranks[0], job.ranks[1] | values])
-
-
-def job_after_fault(fault: str, **fields: Any) -> DoctorJobResult:
-    return replace(HEALTHY_JOB, incidents=[INCIDENTS[fault] | fields])
+def make_result(case, *incidents, weights=7, resumed_bytes=GB, devices=("cuda:0", "cuda:1"), **fields):
+    """Return the result of two ranks. Each of the ``incidents`` says how it differs from a well handled kill."""
+    reports = [{"rank": rank, "start": 0, "device": device, "weights": weights} for rank, device in enumerate(devices)]
+    reports += [{"rank": 1, "start": start, "step": 1, "peak_bytes": peak} for start, peak in enumerate((GB, resumed_bytes))]
+    whole = [KILL | {"last_step": step} | incident for (_, step), incident in zip(case.plan["faults"], incidents, strict=False)]
+    return replace(CaseResult(None, 2, reports, incidents=whole), **fields)
 
 
 def assert_checks(checks: Any, statuses: str, words: str) -> None:
@@ -55,15 +50,15 @@ def assert_checks(checks: Any, statuses: str, words: str) -> None:
 @pytest.mark.parametrize(
     ("gpus", "used_by_ray", "statuses", "words"),
     [
-        (None, False, "fail", "only for CPUs"),
-        ([], False, "fail", "no GPU: error 802"),
+        ([], False, "fail", "no GPU. error 802"),
         ([IDLE], True, "fail", "a running Ray cluster"),
         ([BUSY], False, "fail", "use every GPU"),
-        ([IDLE, BUSY], False, "pass skipped", "1 of 2 are idle: GPU 0"),
+        ([IDLE, BUSY], False, "pass skipped skipped", "1 of 2 are idle: GPU 0"),
+        ([IDLE], False, "pass skipped", "one GPU cannot show"),
     ],
 )
-def test_only_idle_gpus_are_tested(gpus: list[DetectedGpu] | None, used_by_ray: bool, statuses: str, words: str) -> None:
-    assert_checks(judge_machine(gpus, "error 802", used_by_ray), statuses, words)
+def test_only_idle_gpus_are_tested(gpus: list[DetectedGpu], used_by_ray: bool, statuses: str, words: str) -> None:
+    assert_checks(judge_machine(Inventory(gpus=gpus, error="error 802"), used_by_ray), statuses, words)
 
 
 @pytest.mark.parametrize(
@@ -73,7 +68,7 @@ def test_only_idle_gpus_are_tested(gpus: list[DetectedGpu] | None, used_by_ray: 
         (None, [IDLE] * 8, 8, 999, "pass", "2 GB of state"),
         (None, [IDLE], 0, 999, "fail", "shared memory"),
         (100, [IDLE] * 8, 999, 999, "pass", "100 GB of state"),
-        (100, [IDLE, replace(IDLE, memory=16 * GB)], 999, 999, "fail", "GPU memory allows up to 8 GB"),
+        (100, [IDLE, replace(IDLE, memory=24 * GB)], 999, 999, "fail", "GPU memory allows up to 8 GB"),
         (100, [IDLE] * 8, 200, 999, "fail", "(/dev/shm) allows up to 50 GB"),
         (100, [IDLE] * 8, 999, 30, "fail", "(TMPDIR) allows up to 10 GB"),
     ],
@@ -82,86 +77,80 @@ def test_the_state_must_fit(wanted_gb: float | None, gpus: list[DetectedGpu], sh
     assert_checks([judge_size(wanted_gb, gpus, shm_gb * GB, disk_gb * GB)], status, words)
 
 
+def test_a_case_is_skipped_without_its_libraries() -> None:
+    case = Case("JAX", "", libraries=("jax",), gpu_libraries=("jax for GPUs",))
+    assert skip_case(case, Inventory(versions={"jax": "1"})) is None
+    assert_checks([skip_case(case, Inventory(versions={"jax": "1"}, gpus=[IDLE]))], "skipped", "not installed: jax for GPUs")
+
+
 @pytest.mark.parametrize(
-    ("job", "statuses", "words"),
+    ("case", "job", "status", "words"),
     [
-        (HEALTHY_JOB, "pass pass", "rank 1 on GPU 3"),
-        (DoctorJobResult("the job is still PENDING", [{}, {}]), "fail skipped", "PENDING"),
-        (DoctorJobResult(None, [HEALTHY_JOB.ranks[0], {"gpu": "3"}]), "fail pass", "no weights"),
-        (job_after_fault("kill"), "fail pass", "needed a restart"),
-        (with_last_rank(weights="cc"), "fail pass", "differ between ranks"),
-        (with_last_rank(finite=False), "fail pass", "not finite"),
-        (with_last_rank(gpu="2"), "pass fail", "use 2, 2 instead of GPU 2, 3"),
-        (with_last_rank(gpu=None), "pass fail", "the CPU"),
+        (EXACT, make_result(EXACT, {}), "pass", "kill: exact; the weights of a bare run"),
+        (EXACT, make_result(EXACT, {}, problem="it FAILED"), "fail", "it FAILED"),
+        (EXACT, make_result(EXACT), "fail", "0 incidents after 1 faults"),
+        (EXACT, make_result(EXACT, CLOSE), "fail", "only 0 of 1 resumes were exact"),
+        (EXACT, make_result(EXACT, {}, weights=8), "fail", "not those of a bare run"),
+        (EXACT, make_result(EXACT, {"blamed_rank": 0}), "fail", "rank 0 instead of"),
+        (EXACT, make_result(EXACT, {"cause": "hardware"}), "fail", "hardware, rank 1 instead of"),
+        (EXACT, make_result(EXACT, {"last_step": 2}), "fail", "before the doctor's fault"),
+        (EXACT, make_result(EXACT, {"restored_from": "storage"}), "fail", "came from storage"),
+        (EXACT, make_result(EXACT, {}, resumed_bytes=2 * GB), "fail", "needed 2 GB of GPU memory"),
+        (EXACT, make_result(EXACT, {}, devices=("cuda:0", "cuda:0")), "fail", "ranks share a GPU"),
+        (EXACT, make_result(EXACT, {}, warnings=["room for only 1"]), "fail", "room for only 1"),
+        (TEN_KILLS, make_result(TEN_KILLS, *[CLOSE] * 9, UNVERIFIED), "pass", "close (9 times); kill: unverified"),
+        (TEN_KILLS, make_result(TEN_KILLS, *[CLOSE] * 8, UNVERIFIED, UNVERIFIED), "fail", "only 8 of 10"),
+        (TEN_KILLS, make_result(TEN_KILLS, *[CLOSE] * 9, DIFFERS), "fail", "kill: the resume was judged differs"),
+        (FORGETS, make_result(FORGETS, DIFFERS), "pass", "forget data: differs"),
+        (FORGETS, make_result(FORGETS, UNVERIFIED), "fail", "judged unverified"),
+        (FREEZES, make_result(FREEZES, {"cause": "hang"}), "pass", "freeze: exact"),
+        (FREEZES, make_result(FREEZES, {"cause": "hang", "phases_ms": {"detect": HANG_LIMIT_S * 1000}}), "fail", "only the time limit"),
+        (ASSERTS, make_result(ASSERTS, ASSERT, problem="it FAILED"), "pass", "assert: user_error"),
+        (ASSERTS, make_result(ASSERTS, ASSERT, node_problems=["XID 43"]), "fail", "out of service: XID 43"),
+        (ASSERTS, make_result(ASSERTS, ASSERT | {"class": "infrastructure"}), "fail", "instead of user_error"),
     ],
 )
-def test_training_is_judged(job: DoctorJobResult, statuses: str, words: str) -> None:
-    assert_checks(judge_training(job, ["2", "3"]), statuses, words)
+def test_each_case_is_judged(case: Case, job: CaseResult, status: str, words: str) -> None:
+    assert_checks([judge_case(case, job, bare=make_result(case))], status, words)
 
 
-def time_steps(seconds: list[float], **fields: Any) -> DoctorJobResult:
-    """Return a job whose first step began at Unix time 0."""
-    return DoctorJobResult(None, [{"began_at": list(accumulate(seconds, initial=0.0))}], **fields)
-
-
-# A snapshot adds 0.25 s to its own step, and 0.5 s to the next. From 46.5 s on, a write slows down three steps.
-WITH_SNAPSHOTS = [1 + {0: 0.25, 1: 0.5}.get(step % SNAPSHOT_EVERY, 0) for step in range(1, CHECKPOINT_STEP)]
-CHECKPOINT = {"step": CHECKPOINT_STEP, "bytes": GB, "write_seconds": 4.0, "committed_at": "1970-01-01T00:00:51Z"}
-JOB_WITH_SAVES = time_steps([*WITH_SNAPSHOTS, 2, 2, 2, 1, 1], checkpoints=[CHECKPOINT | {"step": 47}, CHECKPOINT])
-BASELINE_JOB = time_steps([9] * 5 + [0.75] * 25)
+def time_steps(seconds, **fields):
+    """Return one rank's run whose steps take these ``seconds``, and which restarts 3 s after the last."""
+    ends = list(accumulate(seconds))
+    reports = [{"rank": 0, "start": 0, "step": step, "at": at} for step, at in enumerate(ends, 1)]
+    return CaseResult(None, 1, [*reports, {"rank": 0, "start": 1, "step": 1, "at": ends[-1] + 3}], **fields)
 
 
 def test_costs_are_measured_on_whole_steps() -> None:
-    assert {check.name: check.figures for check in judge_timing(JOB_WITH_SAVES, BASELINE_JOB)} == {
+    after_a_snapshot = [1.25, 1.5, 1, 1, 1, 1, 1, 1]
+    job = time_steps([9] * 8 + after_a_snapshot * 6, checkpoints=[{"bytes": GB, "write_seconds": 4.0}])
+    costs = judge_costs(Case("costs", "", snapshot_every=8), job, bare=time_steps([9] * 5 + [0.75] * 25))
+    assert {check.name: check.figures for check in costs} == {
         "step": {"bare_s": 0.75, "step_s": 1},
         "snapshot": {"cost_s": 0.75},
-        "checkpoint": {"write_s": 4, "step_s": 2},
+        "checkpoint": {"write_s": 4},
+        "restart": {"restart_s": 3},
     }
 
 
-@pytest.mark.parametrize(
-    ("job", "bare", "statuses", "words"),
-    [
-        (JOB_WITH_SAVES, DoctorJobResult("it failed", [{}]), "fail pass pass", "it failed"),
-        (replace(JOB_WITH_SAVES, warnings=["room for only 1"]), BASELINE_JOB, "pass fail pass", "room for only 1"),
-        (replace(JOB_WITH_SAVES, checkpoints=JOB_WITH_SAVES.checkpoints[:1]), BASELINE_JOB, "pass pass fail", "none was written"),
-    ],
-)
-def test_what_was_not_measured_fails(job: DoctorJobResult, bare: DoctorJobResult, statuses: str, words: str) -> None:
-    assert_checks(judge_timing(job, bare), statuses, words)
+def write_python(folder, gpus):
+    """Write a program that answers as a Python whose PyTorch sees so many GPUs."""
+    gpu = {"name": "H100", "memory": 80 * GB, "uuid": "GPU-1", "in_use": False}
+    answer = {"venv": str(folder), "versions": {"torch": "2", "HIP": ""}, "gpus": [gpu] * gpus, "error": ""}
+    (folder / "bin").mkdir(parents=True)
+    (folder / "bin/python3").write_text(f"#!/bin/sh\necho '{json.dumps(answer)}'")
+    (folder / "bin/python3").chmod(0o755)
 
 
-def test_one_gpu_says_what_it_cannot_show() -> None:
-    assert_checks(judge_training(replace(HEALTHY_JOB, ranks=HEALTHY_JOB.ranks[:1]), ["2"]), "pass pass skipped", "one GPU cannot show")
-
-
-@pytest.mark.parametrize(
-    ("fault", "job", "statuses", "words"),
-    [
-        ("kill", job_after_fault("kill"), "pass pass pass", "12.00 s (detect 9.00), 0 steps lost"),
-        ("kill", job_after_fault("kill", lost_steps=1), "pass pass pass", "1 step lost"),
-        ("kill", HEALTHY_JOB, "fail skipped skipped", "no incident"),
-        ("kill", job_after_fault("kill", blamed_rank=0), "fail pass pass", "rank 0 instead of"),
-        ("kill", job_after_fault("kill", cause="hardware"), "fail pass pass", "hardware, rank 1 instead of"),
-        ("kill", job_after_fault("kill", drill=None), "fail pass pass", "did not cause"),
-        ("kill", job_after_fault("kill", lost_steps=3), "pass fail pass", "3 steps lost"),
-        ("kill", job_after_fault("kill", restored_from="storage"), "pass fail pass", "from storage"),
-        ("kill", job_after_fault("kill", verification="differs"), "pass fail pass", "verification: differs"),
-        ("kill", job_after_fault("kill", recovery_seconds=None), "pass fail pass", "did not continue"),
-        ("kill", replace(HEALTHY_JOB, incidents=[KILL, KILL]), "pass fail pass", "after one restart"),
-        ("kill", DoctorJobResult("it FAILED", [{"halfway": "aa"}] * 2, [KILL]), "pass fail skipped", "it FAILED"),
-        ("kill", with_last_rank(job_after_fault("kill"), weights="cc"), "pass pass fail", "were equal before the fault"),
-        ("kill", with_last_rank(job_after_fault("kill"), weights="cc", halfway="dd"), "pass pass fail", "even before the fault"),
-        ("hang", job_after_fault("hang"), "pass pass pass", "proved in 9.00 s"),
-        ("hang", job_after_fault("hang", phases_ms={"detect": 60050.0}), "fail pass pass", "only the time limit"),
-        ("assert", job_after_fault("assert"), "pass", "user_error, exception, rank 1, after step 6"),
-        ("assert", job_after_fault("assert", cause="signal"), "fail", "instead of user_error, exception"),
-        ("assert", job_after_fault("assert", **{"class": "infrastructure"}), "fail", "instead of user_error"),
-        ("assert", replace(job_after_fault("assert"), ranks=[{}, {}]), "fail", "did not cause"),
-    ],
-)
-def test_each_fault_is_judged(fault: str, job: DoctorJobResult, statuses: str, words: str) -> None:
-    assert_checks(judge_fault(fault, job, HEALTHY_JOB), statuses, words)
+@pytest.mark.slow
+def test_ranks_get_the_python_on_the_path_unless_another_is_named(tmp_path, monkeypatch) -> None:
+    write_python(tmp_path / "active", gpus=1)
+    write_python(tmp_path / "named", gpus=0)
+    monkeypatch.setenv("PATH", str(tmp_path / "active/bin"))
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "0")
+    assert (find_inventory(None).venv, find_inventory(None).gpus) == (str(tmp_path / "active"), [IDLE])
+    assert find_inventory(tmp_path / "named").venv == str(tmp_path / "named")
+    assert find_inventory(tmp_path).error == f"{tmp_path}/bin has no Python"
 
 
 def test_the_report_has_nothing_private(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -170,7 +159,7 @@ def test_the_report_has_nothing_private(monkeypatch: pytest.MonkeyPatch) -> None
     text = f"/nfs/a17/x.py /home/bob/y.py /tmp/torchinductor_ada adapter hf_12345 {'ab' * 32} 12"
     assert redact_private_data(text) == "~/x.py ~/y.py /tmp/torchinductor_<user> adapter <secret> <secret> 12"
     assert redact_private_data(f"{platform.node()}:7 NCCL INFO") in ("<host>:7 NCCL INFO", "localhost:7 NCCL INFO")
-    assert {"NCCL_DEBUG=INFO", "NCCL_X_KEY=<secret>"} <= set(describe_machine({}, [])["settings"].split())
+    assert {"NCCL_DEBUG=INFO", "NCCL_X_KEY=<secret>"} <= set(describe_machine(Inventory())["settings"].split())
 
 
 @pytest.mark.exhaustive

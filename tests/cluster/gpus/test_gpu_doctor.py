@@ -1,9 +1,10 @@
-"""`keepstep doctor --gpu` as a whole, on the simulated device."""
+"""`keepstep doctor --gpu` as a whole: on the simulated device, and with tiny models on CPUs."""
 
 import json
 import os
 import signal
 import subprocess
+import sys
 import tempfile
 import time
 from collections.abc import Iterator
@@ -13,19 +14,21 @@ from pathlib import Path
 import psutil
 import pytest
 
-from api.cli.gpu_doctor.command import cluster_has_gpus
+from api.cli.gpu_doctor.machine import cluster_has_gpus
 from tests.accelerators.devices import SIMULATED
 from tests.cluster.conftest import KEEPSTEP
 
-pytestmark = [pytest.mark.cluster, pytest.mark.exhaustive]
+pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.timeout(1200)]
 
 
 @contextmanager
 def running_doctor(gpus: str, wait_for_file: str, *options: str) -> Iterator[subprocess.Popen[str]]:
     """Yield the command once its state folder has a file that matches ``wait_for_file``. Afterward, nothing may be left."""
     with tempfile.TemporaryDirectory(dir="/tmp") as folder:  # short, because it holds sockets
-        env = os.environ | SIMULATED | {"CUDA_VISIBLE_DEVICES": gpus, "TMPDIR": folder}
-        with subprocess.Popen([KEEPSTEP, "doctor", "--gpu", "--json", *options], env=env, stdout=subprocess.PIPE, text=True) as command:
+        env = os.environ | (SIMULATED if gpus else {}) | {"CUDA_VISIBLE_DEVICES": gpus, "TMPDIR": folder}
+        with subprocess.Popen(
+            [KEEPSTEP, "doctor", "--venv", sys.prefix, "--json", *options], env=env, stdout=subprocess.PIPE, text=True
+        ) as command:
             try:
                 while not any(Path(folder).glob(f"keepstep-doctor-*/{wait_for_file}")):
                     assert command.poll() is None, command.stdout.read()
@@ -38,23 +41,31 @@ def running_doctor(gpus: str, wait_for_file: str, *options: str) -> Iterator[sub
         assert [*Path(folder).glob("k*"), *filter(os.path.exists, (cluster["temp_dir"], f"/dev/shm/ks-{cluster['id']}"))] == []
 
 
+@pytest.mark.exhaustive
 def test_every_check_passes_on_two_gpus() -> None:
     with running_doctor("0,1", wait_for_file="storage/**/*.log") as command:
         assert cluster_has_gpus(), "a second test would take the same GPUs"
         checks = json.load(command.stdout)["items"]
         assert [check for check in checks if check["status"] != "pass"] == []
-        assert (len(checks), command.wait()) == (14, 0)
-        assert "verification: exact" in next(check["detail"] for check in checks if check["name"] == "kill: recovery")
+        assert (len(checks), command.wait()) == (10, 0)
 
 
-def test_one_gpu_is_enough() -> None:
-    with running_doctor("5", "cluster.json", "--state-gb", "0.01") as command:
+def test_the_short_form_passes_on_a_cpu() -> None:
+    with running_doctor("", "cluster.json", "--cpu") as command:
+        checks = json.load(command.stdout)["items"]
+        assert [check for check in checks if check["status"] != "pass"] == []
+        assert (len(checks), command.wait()) == (9, 0)
+
+
+@pytest.mark.exhaustive
+def test_every_case_passes_on_a_cpu_unless_it_lacks_a_library() -> None:
+    with running_doctor("", "cluster.json", "--full", "--cpu", "--state-gb", "0.01") as command:
         checks = {check["name"]: check for check in json.load(command.stdout)["items"]}
-        assert {name: check["status"] for name, check in checks.items() if check["status"] != "pass"} == {"collectives": "skipped"}
-        assert (checks["own GPU"]["detail"], command.wait()) == ("rank 0 on GPU 5", 0)
-        assert checks["size"]["figures"] == {"bytes": 10**7}
+        assert {name: check["detail"] for name, check in checks.items() if check["status"] != "pass"} == {"LoRA": "not installed: peft"}
+        assert (checks["size"]["figures"], command.wait()) == ({"bytes": 10**7}, 0)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("wait_for_file", ["cluster.json", "storage/**/*.log"], ids=["starting", "training"])
 def test_ctrl_c_leaves_nothing_behind(wait_for_file: str) -> None:
     with running_doctor("0,1", wait_for_file) as command:

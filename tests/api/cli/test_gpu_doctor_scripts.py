@@ -1,0 +1,48 @@
+"""The script of each case of `keepstep doctor --gpu` trains on a CPU, so that no GPU time goes into a typo."""
+
+import json
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from api.cli.gpu_doctor.cases import MIN_LAYER_BYTES, list_cases
+from api.cli.gpu_doctor.jobs import SCRIPTS, parse_reports
+from tests.keepstep.conftest import warm_trainers  # noqa: F401
+
+pytestmark = pytest.mark.slow
+
+COMMANDS = sorted({case.command for case in list_cases(is_full=True, state_bytes=MIN_LAYER_BYTES)})
+LORA = "llama.py --lora"
+PYTHON_WITH_PEFT = Path(f"{sys.prefix}-newest/bin/python")
+
+
+def plan_two_steps(previous_fault):
+    plan = {"steps": 2, "faults": [[previous_fault, 1]]}
+    return {"DOCTOR_PLAN": json.dumps(plan), "KEEPSTEP_GENERATION": "1", "TORCHDYNAMO_DISABLE": "1"}
+
+
+def list_steps(log):
+    return [report["step"] for report in parse_reports(log) if "step" in report]
+
+
+@pytest.mark.parametrize(
+    ("command", "previous_fault"),
+    [
+        *((command, "forget data") for command in COMMANDS if command != LORA),
+        ("gpt.py", "forget optimizer"),
+        ("resnet.py", "forget optimizer"),
+    ],
+)
+def test_a_script_reports_its_steps(warm_trainers, command, previous_fault):  # noqa: F811
+    warm_trainers.run(None, 1, f"{SCRIPTS}/{command}", [0], **plan_two_steps(previous_fault))
+    assert list_steps(warm_trainers.text(0)) == [1, 2]
+
+
+@pytest.mark.skipif(not PYTHON_WITH_PEFT.exists(), reason="`make .venv-newest/.stacks` installs peft")
+def test_the_script_with_lora_reports_its_steps(tmp_path):
+    command = [PYTHON_WITH_PEFT, SCRIPTS / "llama.py", "--lora"]
+    log = subprocess.check_output(command, env=os.environ | plan_two_steps("kill"), cwd=tmp_path, text=True)
+    assert list_steps(log) == [1, 2]
