@@ -131,8 +131,9 @@ def check_job(before: Job, after: Job, storage: Storage) -> None:
         raise Violation("budgets survive: a failure was forgotten")
     has_left_for_crashes = any(node.trouble == "repeated_crashes" for node in after.scheduling.node_history.avoided_nodes)
     crash_count = sum(not failure.signature.startswith("signal SIGKILL") for failure in after.failures)
-    if has_left_for_crashes and crash_count < 3:
-        raise Violation(f"a job leaves a node only after repeated crashes: {after.failures}")
+    had_illegal_access = any(failure.cause == "illegal_access" for failure in after.failures)
+    if has_left_for_crashes and crash_count < 3 and not had_illegal_access:
+        raise Violation(f"a job leaves a node only after repeated crashes or an illegal access: {after.failures}")
     is_request = {before.stop_cause, after.stop_cause} & {StopCause.CANCEL, StopCause.SUSPEND}
     if is_request and before.stop != after.stop and after.stop_cause is not StopCause.NEEDS_ACTION:
         raise Violation("only a user begins or ends a cancel or a suspend")

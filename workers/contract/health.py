@@ -171,7 +171,7 @@ class Usage:
 
 
 @dataclass(frozen=True)
-class SpotNotice:
+class CloudNotice:
     """The cloud takes the machine away. ``left_s``: seconds from the report until then."""
 
     text: str
@@ -191,7 +191,7 @@ class HealthReport:
     usage: Usage = Usage()
     # False: the monitor is too new to have found faults that must last for a few polls.
     settled: bool = True
-    notice: SpotNotice | None = None
+    notice: CloudNotice | None = None
     # If the machine has several workers: Ray's id and the report of each.
     parts: tuple[tuple[str, HealthReport], ...] = ()
     # "what: why" for each check that cannot work on this node.

@@ -41,7 +41,7 @@ from workers.health.check_runner import CheckRunner, Rendezvous
 from workers.health.child_client import ProbeProcess
 from workers.health.monitor_state import MonitorState, dump_monitor_state, load_monitor_state
 from workers.health.probes.devices import IDLE_MEMORY_PERCENT, RealDevice, RecordedDevice
-from workers.health.probes.spot import SpotWatcher
+from workers.health.probes.spot import CloudNoticeWatcher
 from workers.health.recording import Recording, play_back_until, play_gpu_drill
 from workers.health.rules import HealthConfig
 from workers.health.signals import ProbeReading, list_unavailable_checks
@@ -99,7 +99,7 @@ class NodeMonitor:
         self._memory = load_monitor_state(memory)
         self._real = RealDevice(config.probe_timeout_seconds, storage)
         self._has_torch = find_spec("torch") is not None
-        self._spot = SpotWatcher(config.cloud, config.metadata_url)
+        self._spot = CloudNoticeWatcher(config.cloud, config.metadata_url)
         self._site_check = SiteCheck(name, config.site_check_seconds, config.check_timeout_seconds)
         self._site_repair = SiteRepair(name, node_id)
         self._repair_result: RepairResult | None = None

@@ -68,7 +68,7 @@ from workers.policy.recovery import readiness
 from workers.policy.recovery.budget import RESTARTS_FORBIDDEN
 from workers.policy.recovery.node_replacement import (
     await_active_nodes,
-    await_other_gpu,
+    await_other_node,
     blame_unusable_nodes,
     can_train_on,
     must_save_first,
@@ -186,7 +186,7 @@ def _gather(group: Group, observation: GroupObservation, now: float) -> Transiti
         or await_storage(group, observation, now)
         or readiness.await_cleanup(group, observation, now)
         or readiness.await_backoff(group, observation, now)
-        or await_other_gpu(group, observation, now)
+        or await_other_node(group, observation, now)
         or readiness.await_launchers(group, observation, now)
         or readiness.await_network(group, observation, now)  # of the agents, not of the GPUs
     )

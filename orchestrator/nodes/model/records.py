@@ -68,7 +68,7 @@ class Repair:
 
 
 KEEPSTEP = "keepstep"  # the owner of automatic cordons, and the actor of automatic events
-CLOUD = "the cloud"  # the owner of a spot notice
+CLOUD = "the cloud"  # the owner of a notice of preemption or maintenance
 DAY = 86400.0
 FAULT_ACTIONS = (HealthAction.CORDON, HealthAction.DRAIN)
 SHARED_STORAGE_CHECK = "shared_storage"

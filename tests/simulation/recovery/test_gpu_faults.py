@@ -215,6 +215,20 @@ def test_the_second_try_after_an_illegal_memory_access_gets_another_node(run: Ru
     assert [start.nodes for start in rank_starts(run)[1:]] == [["node0", "node2"]]
 
 
+def test_a_node_gets_a_check_once_the_second_try_has_succeeded_elsewhere(run: Run) -> None:
+    training_on_gpus(run)
+    run.cluster.flaws["node1"] = "bad address"
+    assert recovers(run)
+    assert run.wait(600, lambda: "node1" in run.monitors.checked)
+    assert [node.node_id for node in job(run).scheduling.node_history.avoided_nodes] == ["node1"]
+
+
+def test_an_illegal_memory_access_before_the_first_step_gets_another_node_too(run: Run) -> None:
+    run.cluster.flaws["node0"] = "bad address"
+    training_on_gpus(run)
+    assert [sorted(start.nodes) for start in rank_starts(run)] == [["node0", "node1"], ["node1", "node2"]]
+
+
 def test_an_illegal_memory_access_on_every_node_fails_the_job_and_blames_no_node(run: Run) -> None:
     training_on_gpus(run)
     run.cluster.flaws |= dict.fromkeys(run.cluster.node_ids, "bad address")

@@ -16,7 +16,7 @@ from orchestrator.nodes.rules.availability import apply_cordons
 from orchestrator.nodes.rules.plan import NodePlanInput, plan_nodes
 from tests.orchestrator.make import NOW, node
 from tests.workers.health.metadata import Metadata, metadata
-from workers.contract.health import HealthReport, SpotNotice
+from workers.contract.health import CloudNotice, HealthReport
 from workers.health.probes import spot
 
 
@@ -30,7 +30,7 @@ def wait_for_more_polls(service: Metadata) -> None:
 @pytest.mark.parametrize(("cloud", "seconds"), [("aws", 120), ("google", 30), ("azure", 30)])
 def test_a_notice_is_found_and_outlasts_a_broken_service(cloud: str, seconds: float, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(spot, "POLL_S", 0.01)
-    with metadata() as service, closing(spot.SpotWatcher(cloud, service.url)) as watcher:
+    with metadata() as service, closing(spot.CloudNoticeWatcher(cloud, service.url)) as watcher:
         wait_for_more_polls(service)
         assert watcher.notice() is None
         service.ends_at = ends_at = time.time() + seconds
@@ -82,21 +82,23 @@ def test_the_firmware_names_the_cloud(tmp_path: Path, name: str, text: str, clou
 def test_notices_drain_any_number_of_nodes_until_these_are_gone() -> None:
     nodes, records = [node(f"n{number}") for number in range(4)], dict[str, NodeRecord]()
 
-    def plan_with_notice(notice: SpotNotice | None, now: float) -> list[tuple[DesiredNodeState, float | None]]:
+    def plan_with_notice(notice: CloudNotice | None, now: float) -> list[tuple[DesiredNodeState, float | None]]:
         plan = plan_nodes(NodePlanInput(records, nodes, reports={n.name: HealthReport((), "", now, notice=notice) for n in nodes}), now)
         assert not plan.alarms
         records.update({change.record.name: change.record for change in plan.changes})
         return [(n.desired, n.deadline) for n in apply_cordons(ClusterView((), {}, {}, tuple(nodes)), records, now).nodes or ()]
 
     assert (
-        plan_with_notice(SpotNotice("it ends", 120), NOW) == plan_with_notice(None, NOW + 5) == [(DesiredNodeState.DRAINING, NOW + 120)] * 4
+        plan_with_notice(CloudNotice("it ends", 120), NOW)
+        == plan_with_notice(None, NOW + 5)
+        == [(DesiredNodeState.DRAINING, NOW + 120)] * 4
     )
     nodes[0] = replace(nodes[0], state=NodeState.UNREACHABLE)
     assert plan_with_notice(None, NOW + 121)[:2] == [(DesiredNodeState.SCHEDULABLE, None), (DesiredNodeState.DRAINING, NOW + 120)]
     assert plan_with_notice(None, NOW + 200) == [(DesiredNodeState.SCHEDULABLE, None)] * 4
 
 
-def plan_record(record: NodeRecord | None, worker: Node, notice: SpotNotice | None, now: float) -> NodeRecord:
+def plan_record(record: NodeRecord | None, worker: Node, notice: CloudNotice | None, now: float) -> NodeRecord:
     reports = {worker.name: HealthReport((), "", now, notice=notice)}
     plan = plan_nodes(NodePlanInput({worker.name: record} if record else {}, [worker], reports=reports), now)
     return next((change.record for change in plan.changes), record)
@@ -104,12 +106,12 @@ def plan_record(record: NodeRecord | None, worker: Node, notice: SpotNotice | No
 
 @pytest.fixture
 def before_maintenance() -> NodeRecord:
-    return plan_record(None, node("n0"), SpotNotice("maintenance", 3600), NOW)
+    return plan_record(None, node("n0"), CloudNotice("maintenance", 3600), NOW)
 
 
 @pytest.mark.parametrize(("left_s", "deadline"), [(30, NOW + 130), (3600, NOW + 3600)], ids=["a preemption", "a new monitor"])
 def test_the_soonest_notice_sets_the_deadline(before_maintenance: NodeRecord, left_s: float, deadline: float) -> None:
-    assert plan_record(before_maintenance, node("n0"), SpotNotice("it ends", left_s), NOW + 100).deadline == deadline
+    assert plan_record(before_maintenance, node("n0"), CloudNotice("it ends", left_s), NOW + 100).deadline == deadline
 
 
 def test_a_node_that_rejoins_after_its_maintenance_takes_jobs(before_maintenance: NodeRecord) -> None:

@@ -17,7 +17,7 @@ from typing import NamedTuple
 import httpx
 
 from keepstep.system.accelerators.vendors import detect_vendor
-from workers.contract.health import SpotNotice
+from workers.contract.health import CloudNotice
 
 _log = logging.getLogger(__name__)
 POLL_S = 1.0
@@ -107,7 +107,7 @@ def detect_cloud(firmware: Path = FIRMWARE) -> str | None:
     return next((cloud for cloud, mark in marks.items() if mark in text), None)
 
 
-class SpotWatcher:
+class CloudNoticeWatcher:
     """Polls the cloud's metadata service at ``url`` in a thread, until ``close``.
 
     ``cloud``: a key of CLOUDS, "auto" or "none".
@@ -122,12 +122,12 @@ class SpotWatcher:
         if ask:
             threading.Thread(target=self._watch, args=(ask, url), name="spot", daemon=True).start()
 
-    def notice(self) -> SpotNotice | None:
+    def notice(self) -> CloudNotice | None:
         """Return the cloud's notice with the seconds that are left; None if there is none."""
         termination = self._termination
         if termination is None:
             return None
-        return SpotNotice(termination.message, termination.at - time.time())
+        return CloudNotice(termination.message, termination.at - time.time())
 
     def close(self) -> None:
         self._closed.set()
@@ -155,7 +155,7 @@ class SpotWatcher:
                     if not has_failed:
                         _log.warning(
                             "the cloud's metadata service gave no usable answer, "
-                            "so a spot notice may be missed: %r",
+                            "so its notice may be missed: %r",
                             error,
                         )
                     has_failed = True

@@ -10,7 +10,7 @@ import re
 import signal
 
 from keepstep.protocol.sanitizing import quote_job_text
-from keepstep.system.accelerators.error_texts import GpuFault
+from keepstep.system.accelerators.error_texts import BROKEN_FABRIC, GpuFault
 from keepstep.system.accelerators.vendors import GpuFaultMatch, find_fault
 from workers.contract.messages import FailureClass, RankReport
 from workers.policy.model.causes import FailureCause
@@ -20,6 +20,7 @@ MESSAGE_CHARS = 400
 WAITED = (GpuFault.LOST_PEER, GpuFault.TIMEOUT)
 _BROKEN = (FailureClass.INFRASTRUCTURE, FailureCause.HARDWARE, "; the GPU may be broken")
 _UNKNOWN = (FailureClass.UNKNOWN, FailureCause.EXCEPTION, "")
+_FABRIC_REMEDY = "; the NVLink fabric may be broken. If all nodes fail so, set NCCL_NVLS_ENABLE=0"
 # Columns: class, cause, addition to the evidence.
 MEANINGS = {
     GpuFault.HARDWARE: _BROKEN,
@@ -75,7 +76,7 @@ def find_gpu_fault(rank: RankReport) -> GpuFaultMatch | None:
 def describe_gpu_fault(rank: RankReport, match: GpuFaultMatch) -> str:
     """Return a sentence about the rank's GPU error, in the words of the library."""
     error = rank.error
-    _, _, addition = MEANINGS[match.fault]
+    addition = _FABRIC_REMEDY if match.text == BROKEN_FABRIC else MEANINGS[match.fault][2]
     if error is None or match.line not in f"{error.type}: {error.message}":
         # The error was printed or chained, and is not the exception that ended the script.
         message = _WATCHDOG.sub("", match.line)[:MESSAGE_CHARS]

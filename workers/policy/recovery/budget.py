@@ -311,7 +311,9 @@ def _judge_user_error(group: Group, verdict: FailureVerdict) -> RestartRefusal |
     # Only an exception or an exit code gets a second try, and only in a job that has trained. A
     # script with its own checkpoints may have done so without showing a step.
     has_trained = step > group.spec.first_step or _may_have_unseen_steps(group)
-    if verdict.cause not in ERRORS or not has_trained:
+    # A broken GPU may also cause an illegal access before the first step, when nothing is lost.
+    may_be_gpu = verdict.cause == FailureCause.ILLEGAL_ACCESS and not has_trained
+    if verdict.cause not in ERRORS or not (has_trained or may_be_gpu):
         return RestartRefusal(reason, "")
     errors = [
         failure
@@ -338,7 +340,7 @@ def _judge_user_error(group: Group, verdict: FailureVerdict) -> RestartRefusal |
     if {step - 2, step - 1} <= {failure.step for failure in errors}:
         return RestartRefusal(reason, "the script fails after each step")
     # A launcher turns a kill into an ordinary exit code. Any job restarts after a kill.
-    if _would_resume(group) or (blamed is not None and blamed.lost_training):
+    if may_be_gpu or _would_resume(group) or (blamed is not None and blamed.lost_training):
         return None
     return RestartRefusal(reason, "")
 

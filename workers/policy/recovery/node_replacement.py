@@ -125,7 +125,7 @@ def await_active_nodes(
     group: Group, observation: GroupObservation, now: float
 ) -> Transition | None:
     """Change the active nodes if others should train, or wait for them. None: they can stay."""
-    if group.has_never_trained:
+    if group.has_never_trained and not _follows_illegal_access(group):
         return None
     chosen = choose_active_nodes(group, now)
     if chosen == group.spec.nodes:
@@ -146,14 +146,19 @@ def await_active_nodes(
     return wait_for(group, observation, Need.NODES, now)
 
 
-def await_other_gpu(group: Group, observation: GroupObservation, now: float) -> Transition | None:
+def _follows_illegal_access(group: Group) -> bool:
+    recovery = group.recovery
+    return recovery is not None and recovery.incident.cause == FailureCause.ILLEGAL_ACCESS
+
+
+def await_other_node(group: Group, observation: GroupObservation, now: float) -> Transition | None:
     """After an illegal memory access, wait while another node may still come for the second try.
 
     The server names the suspect, and grants a spare if one is free.
     """
     recovery = group.recovery
     membership = group.membership
-    if recovery is None or recovery.incident.cause != FailureCause.ILLEGAL_ACCESS:
+    if recovery is None or not _follows_illegal_access(group):
         return None
     # It takes the server one turn to name the suspect, and one to grant the spare.
     may_get_spare = now - recovery.decided_at < 2 * GRANT_S

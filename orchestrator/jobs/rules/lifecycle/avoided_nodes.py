@@ -8,8 +8,8 @@ The job avoids a node once that loss reaches ``tolerated_loss_s``, or after thre
 asks for another node as for a spare. So it preempts no job, never shrinks, and trains on if no node
 is free. ``nodes.rules.suspects`` gives the avoided node a check.
 
-After an illegal memory access, the job leaves the node only for its second try. That gives the node
-no strike, because the script is the more likely cause.
+After an illegal memory access, the job leaves the node for its second try. It avoids that node only
+once this try has succeeded elsewhere, because the script is the more likely cause.
 """
 
 from collections.abc import Sequence
@@ -182,16 +182,16 @@ TROUBLE_MESSAGES = {
 
 def find_unwanted_node(job: Job, attempt: Attempt, now: float) -> int | None:
     """Return the index of the node that the job wants to leave, if any."""
-    node_id = _find_illegal_access_node(job, now) or _find_last_avoided_node(job, now)
+    node_id = _find_illegal_access_node(job) or _find_last_avoided_node(job, now)
     return next((place.index for place in attempt.nodes if place.node_id == node_id), None)
 
 
-def _find_illegal_access_node(job: Job, now: float) -> str | None:
+def _find_illegal_access_node(job: Job) -> str | None:
     """Return the id of the node of an illegal memory access that the job is recovering from."""
     if not job.open_incidents or job.open_incidents[-1].cause != FailureCause.ILLEGAL_ACCESS:
         return None
-    recent_crashes = sum(now - crash.at < AVOID_S for crash in job.scheduling.node_history.crashes)
-    return job.open_incidents[-1].blamed_node if recent_crashes < MAX_AVOIDED else None
+    may_leave = len(job.scheduling.node_history.avoided_nodes) < MAX_AVOIDED
+    return job.open_incidents[-1].blamed_node if may_leave else None
 
 
 def _find_last_avoided_node(job: Job, now: float) -> str | None:
@@ -223,11 +223,19 @@ def watch_nodes(decision: JobDecision, report: GroupReport, has_new_stage: bool)
     recovered = {one.recovered_at: one for one in unseen if one.recovered_at is not None}.values()
     crashes = [crash for crash in old.crashes if now - crash.at < CRASH_WINDOW_S]
     crashes += [CrashRecord(one.blamed_node, now) for one in recovered if one.blamed_node]
+    avoided = [node for node in old.avoided_nodes if now - node.at < AVOID_S]
+    avoided += [
+        AvoidedNode(one.blamed_node, now, NodeTrouble.CRASHES)
+        for one in recovered
+        if one.cause == FailureCause.ILLEGAL_ACCESS
+        and one.blamed_node
+        and all(place.node_id != one.blamed_node for place in decision.attempt.nodes)
+    ]
     history = NodeHistory(
         crashes=tuple(crashes[-KEPT_CRASHES:]),
         incidents_seen=max((one.key for one in recovered), default=old.incidents_seen),
         speed=follow_speed(decision, report, has_new_stage),
-        avoided_nodes=tuple(node for node in old.avoided_nodes if now - node.at < AVOID_S),
+        avoided_nodes=tuple(avoided),
     )
     candidate = _find_node_to_avoid(decision, history, unseen)
     if candidate:
