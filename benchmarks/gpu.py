@@ -16,12 +16,12 @@ from statistics import fmean, median
 from api.cli.gpu_doctor.cases import Case
 from api.cli.gpu_doctor.jobs import SCRIPTS, Testbed, open_testbed
 from api.cli.gpu_doctor.machine import describe_machine, find_inventory
-from api.cli.gpu_doctor.verdicts import CaseResult, measure_save
+from api.cli.gpu_doctor.verdicts import WARM_UP_STEPS, CaseResult, measure_save
 from api.cli.temporary_server import time_limit
+from workers.preparation.interpreter import find_python_in
 
 PEER = Path(__file__).resolve().parent / "scripts" / "gpt_with_dcp.py"
 BILLION = "--width 2048 --layers 20 --batch 16"  # 12 GB of state
-WARM_UP_STEPS = 20
 SAVE_STEPS = 50  # the peer needs that long to write one checkpoint
 LLAMA_7B = "hidden_size=4096, intermediate_size=14336, num_hidden_layers=32, num_attention_heads=32, num_key_value_heads=8"
 TINY_LLAMA = "hidden_size=32, intermediate_size=32, num_hidden_layers=1, num_attention_heads=4"
@@ -46,7 +46,7 @@ def print_row(name: str, ours: float, theirs: float, unit: str, goal: str) -> No
 def run_peer(testbed: Testbed, case: Case, save_steps: int) -> CaseResult:
     folder = testbed.folder / "dcp"
     command = f"{PEER} {case.command.removeprefix('gpt.py')} --folder {folder} --save-steps {save_steps}"
-    result = checked(testbed.run_bare(replace(case, command=command), with_faults=True, paths=[SCRIPTS]))
+    result = checked(testbed.run_bare(replace(case, command=command), paths=[SCRIPTS]))
     shutil.rmtree(folder)
     return result
 
@@ -91,12 +91,12 @@ def compare_lora(testbed: Testbed, size: str) -> None:
     """The peer is the Trainer's own checkpoint, which has only the adapter."""
     model = testbed.folder / "llama"
     program = SAVE_LLAMA.format(sizes=LLAMA_7B if size else TINY_LLAMA)
-    subprocess.run([f"{testbed.venv}/bin/python3", "-c", program, model], check=True, capture_output=True)
+    subprocess.run([find_python_in(testbed.venv), "-c", program, model], check=True, capture_output=True)
     case = Case(
         "lora", f"llama.py --lora --pretrained {model}", framework="transformers", snapshot_every=None, fault_every=24, last_steps=0
     )
     job = checked(testbed.run_job(case))
-    peer = checked(testbed.run_bare(replace(case, command=f"{case.command} --save-steps 10"), with_faults=True))
+    peer = checked(testbed.run_bare(replace(case, command=f"{case.command} --save-steps 10")))
     print_row("the same with LoRA on 7 billion parameters", job.measure_restart(), peer.measure_restart(), "s", "0.33")
     print(f"  phases of the recovery, ms: {job.incidents[0]['phases_ms']}")
 

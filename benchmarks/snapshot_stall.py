@@ -18,6 +18,8 @@ from keepstep.protocol.node_files import NodeFiles
 from keepstep.protocol.rank_config import BACKGROUND_VARIABLE, read_environment
 from keepstep.protocol.status_page import StatusPage
 from keepstep.run.api import Run
+from keepstep.snapshot.writing import mutation_guard
+from keepstep.snapshot.writing.fingerprints import fingerprint_tensors
 
 WIDTH = 128
 STEPS, WARM_UP = 20, 5
@@ -62,6 +64,7 @@ def measure_idle_s(model: nn.Module, optimizer: torch.optim.Optimizer) -> float:
 
 def main() -> None:
     os.environ[BACKGROUND_VARIABLE] = "1"
+    mutation_guard.digest_on_host = lambda tensor: fingerprint_tensors({0: tensor})[0]  # as for tensors on a GPU
     distributed.init_process_group("gloo", store=distributed.HashStore(), rank=0, world_size=1)
     for name, build in {"ResNet-50": build_resnet, "8B": lambda: build_llama(32), "70B": lambda: build_llama(80)}.items():
         print(f"{name}: {1000 * measure_idle_s(*build()):.1f} ms per snapshot")

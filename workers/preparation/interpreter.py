@@ -172,7 +172,7 @@ def find_interpreter(
     """
     runtime = preparation.spec.runtime
     assert runtime is not None
-    path = sys.executable if runtime.venv is None else _find_python_in(runtime.venv)
+    path = sys.executable if runtime.venv is None else find_python_in(runtime.venv)
     default = _describe_interpreter(preparation, path)
     if version is None or default.has_version(version):
         return default
@@ -185,7 +185,7 @@ def find_interpreter(
     return _describe_interpreter(preparation, _find_other_python(preparation, uv, version))
 
 
-def _find_python_in(venv: str) -> str:
+def find_python_in(venv: str) -> str:
     """Return the Python of an environment. That of a system may have only the name python3."""
     for name in ("python", "python3"):
         if os.access(f"{venv}/bin/{name}", os.X_OK):

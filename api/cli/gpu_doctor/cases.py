@@ -11,6 +11,9 @@ MAX_LAYERS = 20
 MIN_LAYER_BYTES = 10**7
 WEIGHTS_PER_SQUARED_WIDTH = 12  # in a layer
 HEAD_WIDTH = 64
+GPU_BYTES_PER_SAMPLE = 12 * 10**9
+MAX_BATCH = 16
+TIMED_BARE_STEPS = 60
 
 
 @dataclass(frozen=True)
@@ -37,8 +40,11 @@ class Case:
     last_steps: int = 5  # after the last fault
 
     @property
-    def has_bare_run(self) -> bool:
-        return self.is_exact or self.measures_costs
+    def bare_case(self) -> Case | None:
+        """The training without faults to compare with, if this case needs one."""
+        if self.measures_costs:
+            return replace(self, faults=(), last_steps=TIMED_BARE_STEPS)
+        return replace(self, faults=(), last_steps=self.plan["steps"]) if self.is_exact else None
 
     @property
     def plan(self) -> dict[str, Any]:
@@ -65,7 +71,7 @@ FURTHER_CASES = (
         command="gpt.py --deterministic --side-stream",
         may_block=True,
     ),
-    Case("bf16, flash attention", "gpt.py", MANY_RESUMES),
+    Case("flash attention", "gpt.py", MANY_RESUMES),
     Case("fp16, scaler", "gpt.py --dtype float16", MANY_RESUMES),
     Case("ResNet-50, Lightning", "resnet.py", MANY_RESUMES, "lightning", ("lightning",)),
     _COMPILED,
@@ -86,11 +92,15 @@ FURTHER_CASES = (
 )
 
 
-def list_cases(is_full: bool, state_bytes: int) -> list[Case]:
-    """Return the cases to run. The last one measures the costs of a state of ``state_bytes``."""
+def list_cases(is_full: bool, state_bytes: int, gpu_bytes: int = 0) -> list[Case]:
+    """Return the cases to run. The last one measures the costs of a state of ``state_bytes``.
+
+    ``gpu_bytes``: the memory of the smallest GPU, which sets that case's batch.
+    """
+    batch = min(MAX_BATCH, max(1, gpu_bytes // GPU_BYTES_PER_SAMPLE))
     layers = min(MAX_LAYERS, math.ceil(state_bytes / MIN_LAYER_BYTES))
     width = math.sqrt(state_bytes / layers / BYTES_PER_WEIGHT / WEIGHTS_PER_SQUARED_WIDTH)
     heads = max(1, round(width / HEAD_WIDTH))
-    command = f"gpt.py --wrap fsdp --layers {layers} --width {heads * HEAD_WIDTH}"
-    costs = Case("large state", command, measures_costs=True, snapshot_every=24, fault_every=144)
+    command = f"gpt.py --wrap fsdp --batch {batch} --layers {layers} --width {heads * HEAD_WIDTH}"
+    costs = Case("large state", command, measures_costs=True, snapshot_every=48, fault_every=240)
     return [*SHORT_CASES, *(FURTHER_CASES if is_full else ()), costs]

@@ -72,7 +72,7 @@ def judge_machine(inventory: Inventory, taken: bool) -> Iterator[AcceptanceCheck
             "Check that `nvidia-smi` or `amd-smi` lists GPUs, that the driver suits torch, "
             "and that no *_VISIBLE_DEVICES hides them"
         )
-        yield AcceptanceCheck("GPUs", "fail", f"found no GPU. {inventory.error}", remedy)
+        yield AcceptanceCheck("GPUs", "fail", f"no GPU is usable. {inventory.error}", remedy)
     elif taken:
         remedy = "stop `keepstep join` or its service, or run `keepstep down`. Then try again"
         yield AcceptanceCheck(

@@ -7,6 +7,7 @@ import os
 import shutil
 import tempfile
 import textwrap
+import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import asdict, replace
 from pathlib import Path
@@ -81,16 +82,19 @@ def _run_cases(
     yield size
     if size.status == "fail":
         return
-    cases = list_cases(is_full, int(size.figures["bytes"]))
+    gpu_bytes = min((gpu.memory for gpu in inventory.idle_gpus), default=0)
+    cases = list_cases(is_full, int(size.figures["bytes"]), gpu_bytes)
     with open_testbed(inventory) as testbed:
         for number, case in enumerate(cases, 1):
             if skipped := skip_case(case, inventory):
                 yield skipped
                 continue
             progress(f"case {number} of {len(cases)}: {case.name} ...")
+            began_at = time.monotonic()
             job = testbed.run_job(case)
-            bare = testbed.run_bare(case) if case.has_bare_run and not job.problem else None
-            yield judge_case(case, job, bare)
+            bare = testbed.run_bare(case.bare_case) if case.bare_case and not job.problem else None
+            seconds = round(time.monotonic() - began_at, 1)
+            yield replace(judge_case(case, job, bare), figures={"seconds": seconds})
             if case.measures_costs and bare and not bare.problem:
                 yield from judge_costs(case, job, bare)
 

@@ -18,9 +18,11 @@ from api.cli.gpu_doctor.verdicts import HANG_LIMIT_S, CaseResult
 from api.cli.temporary_server import STALL_LIMIT_S, find_job_problem, follow_job, temporary_server
 from keepstep.client.client import FINAL, Client
 from keepstep.client.errors import ClientError
+from keepstep.protocol.rank_config import BACKGROUND_VARIABLE
 from keepstep.protocol.reasons import EventReason
 from keepstep.system.accelerators.vendors import NO_GPUS
 from orchestrator.cluster.monitor_client import RULES_FILE
+from workers.preparation.interpreter import find_python_in
 
 SCRIPTS = Path(__file__).with_name("job")
 CANCEL_S = 30
@@ -95,7 +97,8 @@ class Testbed:
             "command": ["python", *case.command.split()],
             "working_dir": str(SCRIPTS),
             "runtime": {"venv": self.venv},
-            "env": OFFLINE | {"DOCTOR_PLAN": json.dumps(case.plan)},
+            # Even a small state is copied in the background, as that of a real job is.
+            "env": OFFLINE | {"DOCTOR_PLAN": json.dumps(case.plan), BACKGROUND_VARIABLE: "0"},
             "resources": {
                 "gpus_per_node": min(ranks, self.gpus),
                 "processes_per_node": ranks,
@@ -107,27 +110,24 @@ class Testbed:
         every = case.snapshot_every
         return spec | {"checkpoint": {"snapshot_every_steps": every}} if every else spec
 
-    def run_bare(
-        self, case: Case, with_faults: bool = False, paths: Sequence[Path] = ()
-    ) -> CaseResult:
-        """Run the same steps with torchrun. ``paths``: further folders to import from."""
-        plan = case.plan if with_faults else case.plan | {"faults": []}
+    def run_bare(self, case: Case, paths: Sequence[Path] = ()) -> CaseResult:
+        """Run a case with torchrun. ``paths``: further folders to import from."""
         # The scripts import KeepStep for their process group. Show them no other package of ours.
         packages = self.folder / "packages"
         if not packages.exists():
             packages.mkdir()
             (packages / "keepstep").symlink_to(Path(keepstep.__file__).parent)
         search_path = [packages, *paths, *filter(None, [os.environ.get("PYTHONPATH")])]
-        env = {"PYTHONPATH": ":".join(map(str, search_path)), "DOCTOR_PLAN": json.dumps(plan)}
+        env = {"PYTHONPATH": ":".join(map(str, search_path)), "DOCTOR_PLAN": json.dumps(case.plan)}
         script, *arguments = case.command.split()
         options = (
             "--standalone",
             "--local-addr=127.0.0.1",
             f"--log-dir={self.folder / 'torchrun'}",
-            f"--max-restarts={len(plan['faults'])}",
+            f"--max-restarts={len(case.faults)}",
             f"--nproc-per-node={self.count_ranks(case)}",
         )
-        python = f"{self.venv}/bin/python3"
+        python = find_python_in(self.venv)
         with subprocess.Popen(
             [python, "-m", "torch.distributed.run", *options, SCRIPTS / script, *arguments],
             stdout=subprocess.PIPE,

@@ -43,8 +43,10 @@ def find_inventory(venv: Path | None) -> Inventory:
     pythons = [shutil.which(name, path=folder) for name in ("python", "python3")]
     if venv is None:
         pythons.append(sys.executable)
-    # The programs of one folder have the same packages.
-    python_by_folder = {os.path.dirname(python): python for python in pythons if python}
+    # Like a job, take only the first of the two names in a folder.
+    python_by_folder: dict[str, str] = {}
+    for python in filter(None, pythons):
+        python_by_folder.setdefault(os.path.dirname(python), python)
     in_use_by_uuid = _ask_driver()
     inventories = []
     for python in python_by_folder.values():

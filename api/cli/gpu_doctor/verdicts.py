@@ -19,6 +19,7 @@ from keepstep.schemas import Checkpoint, Incident
 HANG_LIMIT_S = 90  # the jobs' limit for a hang without proof
 PASSING_SHARE = 0.9  # of the right resumes must be `exact` or `close`
 MEMORY_TOLERANCE = 1.02  # the allocator rounds each tensor up
+WARM_UP_STEPS = 20
 WARM_UP_SNAPSHOTS = 2  # they also reserve memory
 EXCERPT_LINES = 40
 # A fault -> the class and the cause of its incident. All other faults are kills.
@@ -65,7 +66,8 @@ class CaseResult:
 
     def measure_restart(self) -> float:
         """Return the seconds from the first fault to the end of the next step."""
-        return float(self.list_steps(1)[0]["at"] - self.list_steps(0)[-1]["at"])
+        fault = next(report for report in self.reports if "fault" in report)
+        return float(self.list_steps(1)[0]["at"] - fault["at"])
 
 
 def judge_case(case: Case, job: CaseResult, bare: CaseResult | None) -> AcceptanceCheck:
@@ -163,7 +165,7 @@ def measure_save(result: CaseResult, every: int) -> float:
 def judge_costs(case: Case, job: CaseResult, bare: CaseResult) -> Iterator[AcceptanceCheck]:
     """Report the costs in a job that has succeeded. No time is too long to pass."""
     assert case.snapshot_every is not None
-    step_s, bare_s = (median(run.measure_steps(case.snapshot_every)) for run in (job, bare))
+    step_s, bare_s = (median(run.measure_steps(WARM_UP_STEPS)) for run in (job, bare))
     change = f"{100 * (step_s / bare_s - 1):+.1f} %"
     detail = f"{format_duration(bare_s)} bare, {format_duration(step_s)} in a job ({change})"
     yield AcceptanceCheck("step", "pass", detail, figures={"bare_s": bare_s, "step_s": step_s})

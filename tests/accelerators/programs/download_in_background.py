@@ -70,7 +70,7 @@ def check(step, values):
 
 
 def overtake():
-    """Change one value on another stream, through an alias that no hook or version counter sees."""
+    """Change one value on another stream, through an alias that no hook sees."""
     with torch.Stream():
         alias[3, 5] += 1
     torch.accelerator.synchronize()

@@ -50,7 +50,7 @@ def assert_checks(checks: Any, statuses: str, words: str) -> None:
 @pytest.mark.parametrize(
     ("gpus", "used_by_ray", "statuses", "words"),
     [
-        ([], False, "fail", "no GPU. error 802"),
+        ([], False, "fail", "usable. error 802"),
         ([IDLE], True, "fail", "a running Ray cluster"),
         ([BUSY], False, "fail", "use every GPU"),
         ([IDLE, BUSY], False, "pass skipped skipped", "1 of 2 are idle: GPU 0"),
@@ -118,7 +118,9 @@ def time_steps(seconds, **fields):
     """Return one rank's run whose steps take these ``seconds``, and which restarts 3 s after the last."""
     ends = list(accumulate(seconds))
     reports = [{"rank": 0, "start": 0, "step": step, "at": at} for step, at in enumerate(ends, 1)]
-    return CaseResult(None, 1, [*reports, {"rank": 0, "start": 1, "step": 1, "at": ends[-1] + 3}], **fields)
+    return CaseResult(
+        None, 1, [*reports, {"fault": "kill", "at": ends[-1]}, {"rank": 0, "start": 1, "step": 1, "at": ends[-1] + 3}], **fields
+    )
 
 
 def test_costs_are_measured_on_whole_steps() -> None:

@@ -10,7 +10,7 @@ import pytest
 
 from api.cli.gpu_doctor.cases import MIN_LAYER_BYTES, list_cases
 from api.cli.gpu_doctor.jobs import SCRIPTS, parse_reports
-from tests.keepstep.conftest import warm_trainers  # noqa: F401
+from tests.keepstep.conftest import shm, warm_trainers  # noqa: F401
 
 pytestmark = pytest.mark.slow
 
@@ -36,8 +36,9 @@ def list_steps(log):
         ("resnet.py", "forget optimizer"),
     ],
 )
-def test_a_script_reports_its_steps(warm_trainers, command, previous_fault):  # noqa: F811
-    warm_trainers.run(None, 1, f"{SCRIPTS}/{command}", [0], **plan_two_steps(previous_fault))
+def test_a_script_reports_its_steps(warm_trainers, shm, command, previous_fault):  # noqa: F811
+    in_a_job = {"KEEPSTEP_JOB_ID": "job-doctorscript", "KEEPSTEP_BACKGROUND_MB": "0"}
+    warm_trainers.run(shm, 1, f"{SCRIPTS}/{command}", [0], **in_a_job, **plan_two_steps(previous_fault))
     assert list_steps(warm_trainers.text(0)) == [1, 2]
 
 

@@ -5,10 +5,13 @@ import os
 import signal
 import subprocess
 import sys
+import sysconfig
 import tempfile
 import time
+import venv
 from collections.abc import Iterator
 from contextlib import contextmanager
+from ctypes.util import find_library
 from pathlib import Path
 
 import psutil
@@ -50,8 +53,19 @@ def test_every_check_passes_on_two_gpus() -> None:
         assert (len(checks), command.wait()) == (10, 0)
 
 
-def test_the_short_form_passes_on_a_cpu() -> None:
-    with running_doctor("", "cluster.json", "--cpu") as command:
+def make_users_environment(folder: Path) -> Path:
+    """Return an environment with our PyTorch, but without KeepStep. It has xxhash only if the system lacks that library."""
+    venv.create(folder, symlinks=True)
+    ours = ("keepstep", "_keepstep", "_editable", "ray", *(["xxhash"] if find_library("xxhash") else []))
+    (packages,) = folder.glob("lib/*/site-packages")
+    for package in Path(sysconfig.get_path("purelib")).iterdir():
+        if not package.name.startswith(ours) and package.suffix != ".pth":
+            (packages / package.name).symlink_to(package)
+    return folder
+
+
+def test_the_short_form_passes_on_a_cpu_in_an_environment_without_keepstep(tmp_path: Path) -> None:
+    with running_doctor("", "cluster.json", "--cpu", "--venv", str(make_users_environment(tmp_path))) as command:
         checks = json.load(command.stdout)["items"]
         assert [check for check in checks if check["status"] != "pass"] == []
         assert (len(checks), command.wait()) == (9, 0)

@@ -137,7 +137,7 @@ def late():
 
 
 UNANNOUNCED = {
-    "counted": lambda: nn.init.constant_(weight if how == "fully_shard" else weight[3, 5], 1),
+    "in_place": lambda: nn.init.constant_(weight if how == "fully_shard" else weight[3, 5], 1),
     "moment": lambda: optimizer.state[weight]["exp_avg"].zero_(),
     "kernel": lambda: alias.mul_(0.5),
     "one_element": one_element,

@@ -61,7 +61,7 @@ def test_an_announced_change_waits_for_the_copy(warm: WarmLauncher, shm: Path, c
 @pytest.mark.parametrize(
     ("arguments", "name"),
     [
-        ("plain counted 4", "model/0.weight"),
+        ("plain in_place 4", "model/0.weight"),
         ("plain moment 4", "optimizer/state/#0/exp_avg"),
         ("plain kernel 4", "model/0.weight"),
         ("plain old_data 4", "model/0.weight"),
@@ -70,7 +70,7 @@ def test_an_announced_change_waits_for_the_copy(warm: WarmLauncher, shm: Path, c
         ("fully_shard old_data 4", "model/0.weight"),
         ("plain there_and_back 4", "model/0.weight"),
         ("plain swapped_rows 4", "model/0.weight"),
-        ("fully_shard counted 4", "model/0.weight"),
+        ("fully_shard in_place 4", "model/0.weight"),
     ],
 )
 def test_any_other_change_costs_that_snapshot_and_makes_copies_block(warm: WarmLauncher, shm: Path, arguments: str, name: str) -> None:

@@ -12,6 +12,7 @@ import sys
 import time
 from typing import Any
 
+FIRST_SNAPSHOT_S = 1.0
 _PLAN = json.loads(os.environ["DOCTOR_PLAN"])
 _FAULTS = dict(enumerate(_PLAN["faults"]))
 _RANK = int(os.environ.get("RANK", 0))
@@ -26,7 +27,7 @@ def report(**values: object) -> None:
     print(f"doctor={json.dumps(record)}\n", end="", flush=True)  # bare ranks share one pipe
 
 
-def finish_step(step: int, peak_bytes: int) -> None:
+def finish_step(step: int, peak_bytes: int = 0) -> None:
     """Report a step with the most GPU memory used so far, and fail if a fault is due."""
     report(step=step, peak_bytes=peak_bytes)
     fault, fault_step = _FAULTS.get(START, ("", 0))
@@ -35,6 +36,9 @@ def finish_step(step: int, peak_bytes: int) -> None:
 
 
 def _inject(fault: str) -> None:
+    if START == 0:  # a fast GPU may get here before the first snapshot is complete
+        time.sleep(FIRST_SNAPSHOT_S)
+    report(fault=fault)
     if fault not in ("assert", "out of memory"):
         os.kill(os.getpid(), signal.SIGSTOP if fault == "freeze" else signal.SIGKILL)
     torch = sys.modules["torch"]

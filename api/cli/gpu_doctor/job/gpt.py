@@ -10,6 +10,7 @@ from torch import nn
 from torch.distributed.fsdp import CPUOffloadPolicy, OffloadPolicy, fully_shard
 
 HAS_GPU = torch.cuda.is_available()
+HAS_BFLOAT16 = not HAS_GPU or torch.cuda.is_bf16_supported(including_emulation=False)
 CONTEXT = 1024 if HAS_GPU else 8
 HEAD_WIDTH = 64
 BYTE_VALUES = 256
@@ -18,7 +19,7 @@ parser = argparse.ArgumentParser(description=__doc__)
 parser.add_argument("--width", type=int, default=512 if HAS_GPU else HEAD_WIDTH)
 parser.add_argument("--layers", type=int, default=4 if HAS_GPU else 1)
 parser.add_argument("--batch", type=int, default=4)
-parser.add_argument("--dtype", default="bfloat16", help="of the matrix products")
+parser.add_argument("--dtype", default="bfloat16" if HAS_BFLOAT16 else "float16")
 parser.add_argument("--wrap", choices=["ddp", "fsdp", "offload", "none"], default="ddp")
 parser.add_argument("--compile", metavar="MODE")
 parser.add_argument("--deterministic", action="store_true")
@@ -80,14 +81,15 @@ class Training:
         self._forward = torch.compile(
             self.model, mode=options.compile, disable=options.compile is None
         )
-        # No hook or version counter sees a write through such an alias.
+        # No hook sees a write through such an alias.
         self._aliases = [weight.data for weight in self.model.parameters() if options.side_stream]
 
     def train_step(self, step: int) -> None:
         if self._aliases:
-            with torch.Stream(self.device):
+            device_module = torch.get_device_module(self.device)
+            with device_module.stream(device_module.Stream()):
                 torch._foreach_mul_(self._aliases, 0.999)
-            torch.get_device_module(self.device).synchronize()
+            device_module.synchronize()
         last_start = len(self._text) - CONTEXT - 1
         starts = torch.randint(last_start, (self.options.batch, 1), generator=self.order)
         rows = self._text[starts + torch.arange(CONTEXT + 1)].long().to(self.device)

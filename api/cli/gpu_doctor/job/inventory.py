@@ -7,7 +7,9 @@ import json
 import platform
 import sys
 from contextlib import suppress
+from ctypes.util import find_library
 from importlib.metadata import PackageNotFoundError, packages_distributions, version
+from importlib.util import find_spec
 from typing import Any
 
 LIBRARIES = ("lightning", "transformers", "accelerate", "peft", "jax", "triton")
@@ -45,6 +47,8 @@ def describe_python() -> dict[str, Any]:
     if any(module.startswith(("jax_cuda", "jax_rocm")) for module in packages_distributions()):
         versions["jax for GPUs"] = versions.get("jax", "")
     inventory = {"venv": sys.prefix, "versions": versions, "gpus": [], "error": ""}
+    if not (find_spec("numpy") and (find_spec("xxhash") or find_library("xxhash"))):
+        return inventory | {"error": "it lacks a package. Run `pip install numpy xxhash` there"}
     try:
         kind = torch.accelerator.current_accelerator()
         if kind is None:

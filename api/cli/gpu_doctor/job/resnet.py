@@ -68,8 +68,8 @@ class ResNet(lightning.LightningModule):  # type: ignore[misc]
         return nn.functional.cross_entropy(self.layers(batch[0]), batch[1])
 
     def on_train_batch_end(self, *_: Any) -> None:
-        peak_bytes = torch.cuda.max_memory_allocated() if HAS_GPU else 0
-        doctor_plan.finish_step(self.global_step, peak_bytes)
+        # Report no memory, because the workspaces of cudnn.benchmark would set its peak.
+        doctor_plan.finish_step(self.global_step)
 
 
 # A global variable, because KeepStep would restore an attribute.
