@@ -1,8 +1,7 @@
 """Simulates months of four real-size jobs under KeepStep's rules for intervals, beside tuned asynchronous DCP.
 
 This is a model, not a measurement. The rules are the real ones. Of the inputs, only the Python time per snapshot and the fixed cost per
-step were measured, on a CPU: see ``snapshot_stall.py``, of whose results on a busy and on an idle machine we take the slower, and
-``overhead.py``. The rest are assumptions, listed with ``JOBS``.
+step were measured, on a CPU: see ``snapshot_stall.py`` and ``overhead.py``. The rest are assumptions, listed with ``JOBS``.
 
 The rival is torchrun with an automatic restart. It knows the true failure rate, and saves at Young's interval. Both have a free node.
 """
@@ -28,6 +27,8 @@ MONTH_S = 30 * DAY_S
 RATES = (3.8, 23.7)  # failures per 1,000 node-days: arXiv 2407.21783 and 2410.21680
 DEAD_HOSTS = 0.25  # the share of failures that lose a node's memory; parity covers them on several nodes
 DOWNLOAD, HASH, PARITY = 25.0, 6.5, 1.45  # GB/s from a GPU, on a core, and over half of a link of 25 Gbit
+FINGERPRINT = 1000.0  # GB/s on a GPU, with its two passes
+HOST_PASSES = 3  # one for the checksums, and two for the fingerprints of the copy
 
 
 @dataclass(frozen=True)
@@ -50,14 +51,15 @@ class Job:
         """``download_blocks``: the worst case, in which a step waits for the whole download from its GPU."""
         rank_gb = self.state_gb / self.ranks
         parity_s = self.state_gb / self.nodes / PARITY if self.nodes > 1 else 0.0
-        return SaveCost(self.python_s + download_blocks * rank_gb / DOWNLOAD, rank_gb / DOWNLOAD + rank_gb / HASH + parity_s)
+        lost_s = self.python_s + rank_gb / FINGERPRINT + download_blocks * rank_gb / DOWNLOAD
+        return SaveCost(lost_s, rank_gb / DOWNLOAD + HOST_PASSES * rank_gb / HASH + parity_s)
 
 
 JOBS = {
-    "ResNet-50, 4 GPUs": Job(1, 4, 0.2, 0.1, 0.5, 0.009, 40, 0.2, 160),
-    "8B, 8 GPUs": Job(1, 8, 100, 3, 1, 0.024, 85, 3, 290),
-    "70B, 64 GPUs": Job(8, 64, 1000, 10, 1, 0.058, 240, 5, 1340),
-    "70B, 1,024 GPUs": Job(128, 1024, 1000, 10, 20, 0.058, 160, 5, 330),
+    "ResNet-50, 4 GPUs": Job(1, 4, 0.2, 0.1, 0.5, 0.020, 40, 0.2, 160),
+    "8B, 8 GPUs": Job(1, 8, 100, 3, 1, 0.086, 85, 3, 290),
+    "70B, 64 GPUs": Job(8, 64, 1000, 10, 1, 0.236, 240, 5, 1340),
+    "70B, 1,024 GPUs": Job(128, 1024, 1000, 10, 20, 0.236, 160, 5, 330),
 }
 
 
@@ -75,7 +77,7 @@ def simulate_month(job: Job, snapshot: SaveCost, mtbf_s: float, dice: random.Ran
 
     Failures come at random, and make the job young again. Their cost counts with its expected value, which needs far fewer months.
     """
-    checkpoint = SaveCost(2 * snapshot.lost_s, job.write_s)  # its snapshot is also summed and compared
+    checkpoint = SaveCost(snapshot.lost_s, job.write_s)
     lost_s = 0.0
     writes = 1.0  # the first checkpoint
     starts = [0.0]  # of the job, and after each failure

@@ -29,7 +29,7 @@ from typing import TYPE_CHECKING, Any
 
 from keepstep.common.stopwatch import CHECKPOINT, STOPWATCH
 from keepstep.frameworks.base import FrameworkAdapter
-from keepstep.protocol.rank_config import background_bytes
+from keepstep.protocol.rank_config import BACKGROUND_VARIABLE, background_bytes
 from keepstep.protocol.reasons import COPIES_BLOCK
 from keepstep.snapshot.writing.device_to_host import SideStreamCopy
 from keepstep.snapshot.writing.mutation_guard import MutationGuard, find_steady_arrays
@@ -235,6 +235,8 @@ class BackgroundCopier:
     def __init__(self, framework: FrameworkAdapter) -> None:
         self._framework = framework
         self._threshold_bytes = background_bytes()
+        # Ranks on CPUs leave no core idle, and the check would double a copy's CPU time.
+        self._is_worthwhile = framework.queue is not None or BACKGROUND_VARIABLE in os.environ
         self.is_large = False
         self.problem: str | None = None
         self.async_copy: AsyncCopy | None = None
@@ -271,7 +273,7 @@ class BackgroundCopier:
         # After a background copy has run out of memory, one copy blocks.
         must_block = self._next_copy_blocks
         self._next_copy_blocks = False
-        return steady if self.is_large and not must_block else None
+        return steady if self.is_large and self._is_worthwhile and not must_block else None
 
     def start(
         self, draft: SnapshotDraft, steady: list[torch.Tensor], commit: Callable[[], None]

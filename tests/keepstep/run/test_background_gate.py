@@ -61,6 +61,14 @@ def test_a_forward_pass_that_uses_data_sees_nothing_of_the_copy(run: Run, forwar
     assert (run._snapshots.newest_step, run._snapshots.background.problem) == (3, None)
 
 
+def test_without_an_accelerator_even_a_large_state_is_copied_at_once(shm: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("keepstep.protocol.rank_config.BACKGROUND_MB", 0)
+    run, model = torch_run(shm), LinearThatReadsData(8, 8)
+    run.restore(model=model, optimizer=torch.optim.SGD(model.parameters()))
+    run.step()
+    assert (run._snapshots.background.async_copy, run._snapshots.newest_step) == (None, 1)
+
+
 class FixedDispatchTensor(torch.Tensor):
     """Knows only the functions that torch had when the class was made."""
 
