@@ -57,6 +57,8 @@ def test_the_server_imports_nothing_from_there_and_writes_only_private_files(hos
 def test_every_module_that_we_start_is_started_with_a_safe_path() -> None:
     files = [path for folder in ("api", "orchestrator", "workers", "benchmarks") for path in (SOURCES / folder).rglob("*.py")]
     starts = {str(path.relative_to(SOURCES)): re.findall(r'(?:"-P", )?"-m", ', " ".join(path.read_text().split())) for path in files}
-    found = {path: words for path, words in starts.items() if words and not path.endswith("preflight.py")}  # a job's command
+    # These start a job's Python, which may be too old for -P. The doctor does so in a folder of its own.
+    in_a_jobs_python = ("preflight.py", "gpu_doctor/jobs.py")
+    found = {path: words for path, words in starts.items() if words and not path.endswith(in_a_jobs_python)}
     assert len(found) >= 5
     assert {word for words in found.values() for word in words} == {'"-P", "-m", '}
