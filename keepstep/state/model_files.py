@@ -8,6 +8,7 @@ files in the folders that the agent allows. We call such state *foreign*.
 from __future__ import annotations
 
 import contextlib
+import filecmp
 import os
 import shutil
 import uuid
@@ -135,7 +136,8 @@ def copy_atomically(source: str, target: str, replace: bool = True) -> bool:
         parent.mkdir(parents=True, exist_ok=True)
         marker = parent / f".{os.path.basename(target)}.copied"  # we have copied it before
         with _lock_folder(parent):
-            if not os.path.exists(target) or (replace and not marker.exists()):
+            may_replace = replace and not marker.exists()
+            if not os.path.exists(target) or (may_replace and not _is_copy(source, target)):
                 draft = parent / f".copy-{uuid.uuid4().hex}"
                 if os.path.isdir(source):
                     shutil.copytree(source, draft)
@@ -147,6 +149,13 @@ def copy_atomically(source: str, target: str, replace: bool = True) -> bool:
                 marker.touch()
                 print(f"keepstep: Copied {source} to {target}", flush=True)
     return os.path.exists(target)
+
+
+def _is_copy(source: str, target: str) -> bool:
+    """Return whether ``target`` has all files of ``source``, as among the outputs of a retry."""
+    files = filter(Path.is_file, [Path(source), *Path(source).rglob("*")])
+    pairs = ((file, Path(target, file.relative_to(source))) for file in files)
+    return all(copy.is_file() and filecmp.cmp(file, copy) for file, copy in pairs)
 
 
 @contextlib.contextmanager

@@ -26,7 +26,7 @@ def job_and_checkpoints(server: Running) -> tuple[str, list[CheckpointRecord]]:
 def store_checkpoints(server: Running, job_id: str, steps: list[int], numbers: int, **parts: Any) -> list[CheckpointRecord]:
     """Checkpoints of ``steps`` with so many numbers of 8 bytes each, and further ``parts``."""
     shm, storage = server.state_dir / "shm", str(server.state_dir / "storage" / "jobs" / job_id)
-    shm.mkdir()
+    shm.mkdir(exist_ok=True)
     writer = SnapshotWriter(shm, RankPosition(0, 1, 0, 1, 0), 0)
     records = []
     for step in steps:

@@ -183,9 +183,9 @@ class GenerationController:
         )
         if is_outdated or not self._launcher.ready:
             return None
-        # With an object store and no checkpoint to choose, no other node depends on our files. So
-        # answer at once. ``launch`` still prepares them.
-        if not self._context.storage.is_local and self._context.spec.restart.resume is None:
+        # With an object store and nothing to choose or inherit, no other node depends on our files.
+        # So answer at once. ``launch`` still prepares them.
+        if not self._context.storage.is_local and not self._parts.files.prepares_for_all:
             return ()
         return await self._parts.files.prepare(order, LAUNCH_WAIT_S)
 

@@ -29,10 +29,12 @@ from workers.agent.script_resume import CheckpointWatch, ScriptResume
 from workers.contract.agent_messages import OutputsResult, ScriptCheckpointStatus
 from workers.contract.messages import FailureClass
 from workers.contract.orders import PrepareFiles
+from workers.files.inheritance import INHERITED_MARK, inherit_outputs
 from workers.files.mirror import FileMirror
 from workers.files.outputs import BadOutputError, list_outputs, store_outputs
 from workers.files.tree import SCRIPT_TOPS, Changed, TickCallback, format_file_names
 from workers.policy.lost_nodes import FILES_LOST
+from workers.preparation.context import find_usable_folder
 from workers.storage import folders
 from workers.system.background import ProgressClock, start_thread, wait_unless_stalled
 from workers.system.processes import inodes_being_written, list_group_processes
@@ -54,13 +56,7 @@ class JobFileManager:
     show progress, and which raises once we have given that work up.
     """
 
-    def __init__(
-        self,
-        context: NodeContext,
-        ranks: RankProcesses,
-        find_parent_url: Callable[[], str | None],
-    ) -> None:
-        self._find_parent_url = find_parent_url
+    def __init__(self, context: NodeContext, ranks: RankProcesses) -> None:
         # This belongs to the newest generation that this node has prepared.
         self._resume: ScriptResume | None = None
         self._context = context
@@ -84,6 +80,16 @@ class JobFileManager:
         # These two tasks run through all generations, so their number is only a placeholder.
         self._start_task_once("logs", generation=0, work=upload_logs)
         self._start_task_once("files", generation=0, work=upload_files)
+
+    @property
+    def prepares_for_all(self) -> bool:
+        """Whether the first node has to choose a checkpoint or inherit outputs for the others."""
+        return self._context.spec.restart.resume is not None or self._may_inherit
+
+    @property
+    def _may_inherit(self) -> bool:
+        spec = self._context.spec
+        return bool(spec.continued_url and spec.outputs) and not self._ranks.reports()
 
     @property
     def is_copying(self) -> bool:
@@ -143,7 +149,7 @@ class JobFileManager:
         Return the arguments of ``restart.resume``. Return None if the files are not ready within
         ``wait_s``, or if the work failed. The caller then calls again.
         """
-        if self._mirror is None and self._context.spec.restart.resume is None:
+        if self._mirror is None and not self.prepares_for_all:
             return ()
         task = self._start_task_once("prepare", order.generation, partial(self._prepare, order))
         await asyncio.wait([task], timeout=wait_s)
@@ -161,25 +167,45 @@ class JobFileManager:
         if self._mirror is not None and not await self._pull_files(self._mirror, order.generation):
             return None
         spec = self._context.spec
-        # The first node chooses the checkpoint for all.
-        if spec.restart.resume is None or self._context.index != spec.active_indexes[0]:
+        if not self.prepares_for_all or self._context.index != spec.active_indexes[0]:
             return ()
-        resume = ScriptResume(self._context, spec.restart.resume, order, self._report)
+        policy = spec.restart.resume
+        resume = ScriptResume(self._context, policy, order, self._report) if policy else None
         try:
-            choose = partial(resume.choose, self._find_parent_url)
-            await self._run_until_stalled(choose, PATIENT_STALL_S)
-            # A retry may have copied checkpoints, which the other nodes need too.
-            if self._mirror is not None and len(spec.nodes) > 1 and order.uses_own_checkpoint:
-                push = partial(self._mirror.push, (self._attempt, order.generation))
-                await self._run_until_stalled(push, PATIENT_STALL_S)
+            work = partial(self._prepare_for_all, order, resume)
+            await self._run_until_stalled(work, PATIENT_STALL_S)
         except Exception as error:  # the ranks must wait, or they would start over
             self._report(
-                "the ranks wait, because KeepStep cannot prepare the checkpoint of "
-                f"restart.resume.when: {_summarize_error(error)}"
+                "the ranks wait, because KeepStep cannot prepare the files that the script "
+                f"resumes from: {_summarize_error(error)}"
             )
             return None
         self._resume = resume
-        return resume.arguments
+        return resume.arguments if resume else ()
+
+    def _prepare_for_all(
+        self, order: PrepareFiles, resume: ScriptResume | None, tick: TickCallback
+    ) -> None:
+        """Choose the script's checkpoint, and give a retry the files of the job that it continues.
+
+        Outputs come second, because one that matches ``restart.resume.when`` would otherwise pass
+        for this job's own checkpoint.
+        """
+        spec = self._context.spec
+        find_continued = partial(find_usable_folder, spec.continued_url)
+        if resume:
+            resume.choose(find_continued, tick)
+        storage = folders.open_folder(spec.storage_url)
+        inherits = self._may_inherit and storage.size(INHERITED_MARK) is None
+        resumes = order.has_state or (resume and resume.status.path)
+        if inherits and resumes and (url := find_continued()):
+            inherit_outputs(spec, url, self._context.home, self._context.tmp, self._report, tick)
+        # The other nodes need what a retry has copied too.
+        has_new_files = inherits or (len(spec.nodes) > 1 and order.uses_own_checkpoint)
+        if self._mirror is not None and has_new_files:
+            self._mirror.push((self._attempt, order.generation), tick)
+        if inherits:
+            storage.write(INHERITED_MARK, [])
 
     async def share(self, generation: int) -> OutputsResult:
         """Upload the files of ranks that have succeeded, for the node that stores the outputs."""

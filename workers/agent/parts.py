@@ -162,7 +162,7 @@ def open_parts(
         context.storage.require_mounted,
     )
     recorder.start()
-    files = JobFileManager(context, ranks, preparation.find_parent_url)
+    files = JobFileManager(context, ranks)
     files.start()
     folders = NodeFolders(context, ranks)
 

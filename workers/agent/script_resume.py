@@ -13,7 +13,6 @@ import posixpath
 import re
 import shlex
 import stat
-import tempfile
 import time
 import uuid
 from collections.abc import Callable, Iterator
@@ -28,7 +27,7 @@ from workers.agent.ranks.processes import RankProcesses
 from workers.contract.agent_messages import ScriptCheckpointStatus
 from workers.contract.group_spec import NEWEST, NUMBER, SAVED_PREFIX, ResumePolicy
 from workers.contract.orders import PrepareFiles
-from workers.files.mirror import FileMirror, files_folder, find_newest_versions, read_indexes
+from workers.files.mirror import files_folder, find_newest_versions, open_earlier_job, read_indexes
 from workers.files.tree import (
     SCRIPT_TOPS,
     TickCallback,
@@ -38,7 +37,7 @@ from workers.files.tree import (
     resolve_name,
     walk_files,
 )
-from workers.storage.folders import LocalFolder, local_path
+from workers.storage.folders import LocalFolder
 from workers.system.background import run_in_thread
 
 _NOTHING_TO_LIST = (errno.ENOENT, errno.ENOTDIR, errno.EACCES, errno.ELOOP, errno.ENAMETOOLONG)
@@ -267,30 +266,17 @@ class ScriptResume:
 
     def _inherit_checkpoints(self, parent_url: str, tick: TickCallback) -> None:
         """Copy the newest checkpoints that the job which this one retries has written."""
-        with self._open_parent_folder(parent_url, tick) as home:
+        with open_earlier_job(
+            parent_url, self._context.tmp, lambda text: self._report(text, EventReason.NOTICE)
+        ) as (home, mirror):
+            if mirror:
+                mirror.pull(tick, _find_stored_matches(parent_url, self._policy.when))
             for match in self._open_checkpoints(home).list_newest_first(tick)[:INHERITED]:
                 if match.written_ns and self._checkpoints.copy_in(match, tick):
                     self._report(
                         f"KeepStep copied {match.path} from {parent_url.rpartition('/')[2]}",
                         EventReason.NOTICE,
                     )
-
-    @contextlib.contextmanager
-    def _open_parent_folder(self, url: str, tick: TickCallback) -> Iterator[Path]:
-        """Yield a local folder with the checkpoints of the job that this one retries.
-
-        From an object store, we download the newest matches into a temporary folder.
-        """
-        home = local_path(url)
-        if home:
-            yield home
-            return
-        with tempfile.TemporaryDirectory(dir=self._context.tmp) as folder:
-            mirror = FileMirror(
-                Path(folder), url, lambda text: self._report(text, EventReason.NOTICE)
-            )
-            mirror.pull(tick, _find_stored_matches(url, self._policy.when))
-            yield Path(folder)
 
 
 def _find_stored_matches(url: str, when: str) -> list[str]:

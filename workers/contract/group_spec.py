@@ -202,6 +202,8 @@ class GroupSpec:
     runtime: RuntimeSpec | None = None  # None: the node's own
     inputs: tuple[InputSpec, ...] = ()
     parent_url: str | None = None  # folder of the job that this one retries
+    # Folder of the job whose files this retry continues. That is not its parent if that never ran.
+    continued_url: str | None = None
     first_job_id: str | None = None  # the job that began this training, if it was another one
     names_storage: bool = False  # the job has set ``checkpoint.storage``
     owns_folder: bool = False  # the job has claimed its folder; see ``workers.storage.records``

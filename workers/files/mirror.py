@@ -20,6 +20,7 @@ import json
 import os
 import stat
 import sys
+import tempfile
 import uuid
 from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import asdict, dataclass, field
@@ -42,7 +43,7 @@ from workers.files.tree import (
     read_unchanged,
     walk_files,
 )
-from workers.storage.folders import LocalFolder, RemoteFolder, open_folder
+from workers.storage.folders import LocalFolder, RemoteFolder, local_path, open_folder
 
 FOLDER = "files"
 DATA = "data"
@@ -450,6 +451,21 @@ class FileMirror:
     def _save_state(self, state: _MirrorState) -> None:
         # The job's end may have removed the folder.
         self._root.write(STATE, [_STATE.dump_json(state)], make_folder=False)
+
+
+@contextlib.contextmanager
+def open_earlier_job(
+    url: str, tmp: Path, say: Callable[[str], None]
+) -> Iterator[tuple[Path, FileMirror | None]]:
+    """Yield a local folder for the files of an ended job, and the mirror that can fill it.
+
+    On a shared disk, that is the job's own folder, without a mirror. Else it is a temporary one.
+    """
+    if home := local_path(url):
+        yield home, None
+        return
+    with tempfile.TemporaryDirectory(dir=tmp) as folder:
+        yield Path(folder), FileMirror(Path(folder), url, say)
 
 
 def _record_version(

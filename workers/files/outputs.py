@@ -96,10 +96,10 @@ def store_outputs(spec: GroupSpec, generation: int, home: Path, tick: TickCallba
 
 def list_outputs(spec: GroupSpec, home: Path) -> dict[str, OutputListing]:
     """Return what this node has of each output. Raises BadOutputError, OSError."""
-    return {name: _list_output(home, name, top) for name, top in spec.outputs.items()}
+    return {name: list_output(home, name, top) for name, top in spec.outputs.items()}
 
 
-def _list_output(home: Path, name: str, top: str) -> OutputListing:
+def list_output(home: Path, name: str, top: str) -> OutputListing:
     """List the files of the output ``name`` at the path ``top``, following its links.
 
     A problem behind a link only leaves that path out. Any other raises BadOutputError.

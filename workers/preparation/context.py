@@ -44,6 +44,21 @@ class ChangedInput(UnusableJob):
     """An input differs from what the job has trained on."""
 
 
+def find_usable_folder(url: str | None) -> str | None:
+    """Return ``url``, the folder of an earlier job, if we can use it. Raises OSError.
+
+    We cannot if it is gone, is closed to us, or may have been made by another user.
+    """
+    folder = url and local_path(url)
+    if not folder:  # there is none, or it is in an object store
+        return url
+    with contextlib.suppress(FileNotFoundError, PermissionError):
+        if explain_planted(folder) is None:
+            os.stat(f"{folder}/.")  # a project's user cannot enter the folder of root's job
+            return url
+    return None
+
+
 class PreparationContext:
     """Holds the progress, log, time limit and cache folders of a job's preparation on one node.
 
@@ -94,21 +109,8 @@ class PreparationContext:
         }
 
     def find_parent_url(self) -> str | None:
-        """Return the folder of the job that this one retries, if we can use it. Raises OSError.
-
-        We cannot if it is gone, is closed to us, or may have been made by another user.
-        """
-        url = self.spec.parent_url
-        if url is None:
-            return None
-        folder = local_path(url)
-        if folder is None:  # it is in an object store
-            return url
-        with contextlib.suppress(FileNotFoundError, PermissionError):
-            if explain_planted(folder) is None:
-                os.stat(f"{folder}/.")  # a project's user cannot enter the folder of root's job
-                return url
-        return None
+        """Return the folder of the job that this one retries, if we can use it. Raises OSError."""
+        return find_usable_folder(self.spec.parent_url)
 
     @contextlib.contextmanager
     def working(self) -> Iterator[None]:

@@ -163,17 +163,36 @@ class ProjectUsers:
         origin = spec.origin
         if origin and origin.job_id and not self._find_trusted_job(origin.job_id, job.project):
             origin = replace(origin, is_of_other_project=True)
-        return replace(spec, origin=origin, parent_url=self._find_parent_folder(job))
+        return replace(
+            spec,
+            origin=origin,
+            parent_url=self._find_earlier_folder(job, job.parent),
+            continued_url=self._find_earlier_folder(job, self._find_continued_id(job)),
+        )
 
-    def _find_parent_folder(self, job: Job) -> str | None:
-        """Return the folder of the job that this one retries, or None if it must not be used."""
-        parent = self._find_trusted_job(job.parent, job.project)
-        if parent is None:
+    def _find_continued_id(self, job: Job) -> str | None:
+        """Return the job whose files a retry continues, or None if it begins another training.
+
+        That is the writer of its checkpoint. For a script's own, it is the last job that has run.
+        """
+        if job.spec.restart.resume is None:
+            source = self._find_job(job.origin.job_id if job.origin else None)
+        else:
+            source = self._find_job(job.parent)
+            while source and source.started_at is None and self._find_job(source.parent):
+                source = self._find_job(source.parent)
+        is_same_training = source and (source.first_job_id or source.id) == job.first_job_id
+        return source.id if source and is_same_training else None
+
+    def _find_earlier_folder(self, job: Job, earlier_id: str | None) -> str | None:
+        """Return the folder of a job that this one retries, or None if it must not be used."""
+        earlier = self._find_trusted_job(earlier_id, job.project)
+        if earlier is None:
             return None
-        starts_from_parent = job.origin is not None and job.origin.job_id == parent.id
-        if parent.spec.checkpoint.storage != job.spec.checkpoint.storage and not starts_from_parent:
+        starts_from_it = job.origin is not None and job.origin.job_id == earlier.id
+        if earlier.spec.checkpoint.storage != job.spec.checkpoint.storage and not starts_from_it:
             return None  # the old storage may be why it failed
-        return self._layout.folder_of(parent)
+        return self._layout.folder_of(earlier)
 
     def _find_trusted_job(self, job_id: str | None, project: str) -> Job | None:
         """Return a job if ``project`` may trust its files, else None.
@@ -220,6 +239,7 @@ class ProjectUsers:
         """
         urls = [
             spec.parent_url,
+            spec.continued_url,
             spec.origin.url if spec.origin else None,
             *(given.url for given in spec.inputs),
         ]

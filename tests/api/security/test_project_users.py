@@ -127,6 +127,31 @@ def test_only_a_retry_that_resumes_keeps_the_seed(server: Running, steps: list[i
     assert second_retry.first_job_id == (first if steps else None)
 
 
+def test_a_chain_of_retries_continues_the_files_of_the_job_that_wrote_the_checkpoint(server: Running) -> None:
+    first = server.submit()["id"]
+    store_checkpoints(server, first, [10], 1)
+    second = retry_job(server, retry_job(server, first, {}).job_id, {})
+    assert second.continued_url == f"{server.control.services.layout.jobs}/{first}"
+    store_checkpoints(server, second.job_id, [20], 1)
+    assert retry_job(server, second.job_id, {}).continued_url == second.storage_url
+
+
+def test_a_script_with_own_checkpoints_continues_the_last_job_that_ran(server: Running) -> None:
+    first = server.submit(restart={"resume": {"when": "last.pt"}})["id"]
+    change_job(server, first, started_at=1.0)
+    second = retry_job(server, retry_job(server, first, {}).job_id, {})
+    assert second.continued_url == f"{server.control.services.layout.jobs}/{first}"
+    change_job(server, second.job_id, started_at=2.0)
+    assert retry_job(server, second.job_id, {}).continued_url == second.storage_url
+
+
+def test_a_retry_from_zero_or_from_start_from_continues_no_files(server: Running) -> None:
+    source = server.submit()["id"]
+    assert retry_job(server, source, {}).continued_url is None
+    store_checkpoints(server, source, [10], 1)
+    assert retry_job(server, server.submit(start_from={"job": source})["id"], {}).continued_url is None
+
+
 def test_a_job_is_refused_when_no_uid_is_left(server: Running) -> None:
     assert choose_user(server, store_job(server, user="ann", project="a")).refusal is None
     assert "project_uids" in choose_user(server, store_job(server, user="ann", project="b")).refusal

@@ -96,11 +96,52 @@ def test_all_nodes_go_on_from_the_checkpoint(jobs: Jobs) -> None:
 def test_a_retry_and_a_new_attempt_resume_from_the_scripts_checkpoint(jobs: Jobs, storage: str, request: pytest.FixtureRequest) -> None:
     root = request.getfixturevalue("s3_url") if storage == "s3" else jobs.folder
     assert jobs.run(SAVES_AND_DIES, CONTINUE, storage_url=f"{root}/first", max_infrastructure=0) is Outcome.LOST
-    retry = {"storage_url": f"{root}/retry", "parent_url": f"{root}/first"}
+    retry = {"storage_url": f"{root}/retry", "continued_url": f"{root}/first"}
     attempt = {"storage_url": f"{root}/first", "job_id": jobs.spec.job_id, "attempt": 2, "first_generation": 1}
     for changes in (retry, attempt):
         assert jobs.run(SAVES_AND_DIES, CONTINUE, max_infrastructure=0, **changes) is Outcome.SUCCEEDED, jobs.events
         assert jobs.download("work/result-0") == b"step 7"
+
+
+WRITES_BEST = """
+if not rank:
+    Path("out").mkdir()
+    for name in ("out/best", "out/old", "notes", "state"):
+        Path(name).write_text("first")
+    time.sleep(0.1)
+    kill()
+time.sleep(600)
+"""
+DELETES_AND_OVERWRITES = """
+Path(f"seen-{generation}-{rank}").write_text(f'{sorted(os.listdir("out"))} {Path("out/best").read_text()} {os.path.exists("notes")}')
+if not generation:
+    os.remove("out/old")
+    Path("out/best").write_text("second")
+    kill()
+"""
+
+
+@pytest.mark.parametrize("storage", ["disk", "s3"])
+def test_a_retry_gets_the_outputs_of_a_failed_job_once(jobs: Jobs, storage: str, request: pytest.FixtureRequest) -> None:
+    root = request.getfixturevalue("s3_url") if storage == "s3" else jobs.folder
+    common = {"outputs": {"model": "out"}, "max_infrastructure": 0}
+    jobs.run(WRITES_BEST, CONTINUE, storage_url=f"{root}/first", **common)
+    first = jobs.spec
+    retry = common | {"storage_url": f"{root}/retry", "continued_url": f"{root}/first"}
+    assert jobs.run(DELETES_AND_OVERWRITES, CONTINUE, **retry) is Outcome.LOST
+    moved = {"job_id": jobs.spec.job_id, "attempt": 2, "first_generation": 1}
+    assert jobs.run(DELETES_AND_OVERWRITES, CONTINUE, **retry, **moved) is Outcome.SUCCEEDED, jobs.events
+    assert jobs.download("work/seen-0-0") == b"['best', 'old'] first False"
+    assert jobs.download("work/seen-1-0") == b"['best'] second False"
+    jobs.spec = first
+    assert jobs.download("work/out/best") == b"first"
+
+
+def test_a_retry_that_finds_no_checkpoint_gets_no_outputs(jobs: Jobs) -> None:
+    common = {"outputs": {"model": "out"}, "max_infrastructure": 0}
+    jobs.run(WRITES_BEST, None, storage_url=f"{jobs.folder}/first", **common)
+    script = 'Path("out").mkdir(); Path("out/new").write_text("x")'
+    assert jobs.run(script, FROM_NEWEST, continued_url=f"{jobs.folder}/first", **common) is Outcome.SUCCEEDED, jobs.events
 
 
 def test_a_script_that_fails_on_the_newest_gets_the_one_before(jobs: Jobs) -> None:
