@@ -1,8 +1,8 @@
 """Keeps a job in one run of W&B or MLflow through its restarts. Importing it loads neither.
 
-Each run that a script opens gets a key that is the same after a restart, on any node. Nothing is
-stored. Order alone is not enough, because scripts skip finished work. So a run is known by its job,
-rank, command and name. Order only decides between equal ones.
+Each run that a script opens gets a key that is the same after a restart, on any node. Order alone
+is not enough, because scripts skip finished work. So a run is known by its job, rank, command and
+name. Order only decides between equal ones: each start claims a key once, in the job's records.
 
 The key becomes the run's id in W&B. MLflow's server chooses the ids, so there a tag holds it.
 Variables cannot replace our wrappers. WANDB_RUN_ID would merge all runs of a script. MLFLOW_RUN_ID
@@ -11,45 +11,32 @@ needs a run that exists, and Lightning ignores it.
 
 from __future__ import annotations
 
-import hashlib
+import atexit
+import contextlib
 import os
 import re
 import socket
 import sys
 import time
-from collections import Counter
+import uuid
 from collections.abc import Callable, Sequence
 from functools import cache, partial
+from itertools import count
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 from weakref import WeakSet
 
-from keepstep.common.arguments import read_arguments, stable_words
+from keepstep.common import training_exit
+from keepstep.common.arguments import mask_recent_times, stable_words
+from keepstep.common.protection_reports import open_status_page
 from keepstep.common.tracker_flush import FLUSHERS
 from keepstep.patches.trainers import MLFLOW_RUN, WANDB_CONFIG, WANDB_RUN
+from keepstep.protocol.rank_config import RankConfig, read_environment
+from keepstep.run.stages.caller import describe_command, find_record, hash_value
+from keepstep.run.step_down import find_run
 
 if TYPE_CHECKING:
     from types import ModuleType
-
-
-_MONTHS = "Jan|Feb|Mar|Apr|May|Jun|Jul|Aug|Sep|Oct|Nov|Dec"
-_CLOCK = r"(?:[-_T ]+\d\d(?:[-_:]?\d\d){1,2})?"
-_TIME_OR_ID = re.compile(
-    rf"""[0-9a-f]{{8}}-[0-9a-f-]{{27}}
-    | (?<![\d.])(?: 20\d\d[-_/]?[01]\d[-_/]?[0-3]\d{_CLOCK} | [12]\d{{9}}
-                  | \d\d(?:[-_:]\d\d){{2,}} | \d\d:\d\d )(?!\d)
-    | (?:{_MONTHS})[-_ ]?\d[-_:\d]*
-    | (?<![^\W_])(?<!\d\.)(?: [0-9a-f]{{8,}} | (?=\d*[a-f])[0-9a-f]{{6,7}} )(?![^\W_])""",
-    re.VERBOSE,
-)
-_opened: Counter[str] = Counter()  # how many runs this process has opened, by their description
-
-
-def stable_name(name: str, host: str) -> str:
-    """Return the name with "#" for each time, hexadecimal id and the node's name. PURE."""
-    name = re.sub(rf"(?<![^\W_]){re.escape(host)}(?![^\W_])", "#", name)
-    name = _TIME_OR_ID.sub("#", name)
-    # Merge neighboring marks, and drop fractions of a second.
-    return re.sub(r"#(?:\.\d+|[-_.: ]*#)*", "#", name)
 
 
 def next_run_key(*names: object) -> str | None:
@@ -58,24 +45,74 @@ def next_run_key(*names: object) -> str | None:
     Return None outside a job, and in the workers of a pool: they have no order.
     """
     job = os.environ.get("KEEPSTEP_JOB_ID")
+    config = read_environment()
     multiprocessing = sys.modules.get("multiprocessing")
-    if not job or (multiprocessing and multiprocessing.parent_process()):
+    if not (job and config.shm) or (multiprocessing and multiprocessing.parent_process()):
         return None
-    # The job's own folder and the temporary one may differ after a restart, so leave them out.
-    moving_folders = rf"/\S*{re.escape(job)}[^/]*"
-    temporary = os.environ.get("TMPDIR")
-    if temporary:
-        moving_folders += f"|{re.escape(temporary)}"
-    # Describe the run by the command and its names, without times, ids and the node's name.
-    words = [
-        stable_name(re.sub(moving_folders, "", str(word)), socket.gethostname())
-        for word in (*stable_words(read_arguments()), *names)
+    words = [_mask_places(str(word), job) for word in (*names, *describe_command(job))]
+    try:
+        key = _claim_key(config, words)
+    except OSError:  # without a claim, another training may have the same key
+        key = uuid.uuid4().hex[:16]
+    return f"{job}-{key}"
+
+
+def _mask_places(word: str, job: str) -> str:
+    """Put "#" for the job's own folder, temporary folders and the node's name, which may change."""
+    places = [
+        rf"/\S*{re.escape(job)}[^/]*",
+        rf"{re.escape(os.environ.get('TMPDIR') or '/tmp')}(?:/tmp\.?\w{{8,10}}\b)?",
+        rf"(?<![^\W_]){re.escape(socket.gethostname())}(?![^\W_])",
     ]
-    description = repr([os.environ.get("KEEPSTEP_RANK"), *words])
-    # Runs with the same description differ by the order in which they are opened.
-    _opened[description] += 1
-    digest = hashlib.sha256(f"{description}{_opened[description]}".encode()).hexdigest()
-    return f"{job}-{digest[:8]}"
+    return re.sub("|".join(places), "#", word)
+
+
+def _claim_key(config: RankConfig, words: list[str]) -> str:
+    """Claim a key for the run that ``words`` describe. Raises OSError.
+
+    The key depends on no record of an earlier start, because a move may lose those.
+    """
+    folder = find_record(config, f"runs-{config.position.rank}")
+    folder.mkdir(parents=True, exist_ok=True)
+    with open_status_page(config) as page:
+        since = min([page.read().started_at, *map(os.path.getmtime, folder.iterdir())])
+    exact = [config.position.rank, *(mask_recent_times(word, since) for word in words)]
+    keys = (hash_value([exact, number]) for number in count())
+    key = next(key for key in keys if _claim(folder, key))
+    if not any(folder.glob(f"opened-*-{key}")):
+        # The command may have a new random id, or a checkpoint to resume. If so, this training may
+        # continue an interrupted run, but only if no other run fits as well.
+        loose = stable_words([mask_recent_times(word, since, with_dates=True) for word in words])
+        prefix = f"opened-{hash_value(loose)}-"
+        similar = [path.name.removeprefix(prefix) for path in folder.glob(f"{prefix}*")]
+        is_interrupted = len(similar) == 1 and not (folder / f"finished-{similar[0]}").exists()
+        if is_interrupted and _claim(folder, similar[0]):
+            key = similar[0]
+        else:
+            (folder / f"{prefix}{key}").touch()
+    atexit.register(_record_finish, config, folder / f"finished-{key}", os.getpid())
+    return key
+
+
+def _claim(folder: Path, key: str) -> bool:
+    """Return whether this is the first claim of the key in this start. NFS asks its server."""
+    start = "-".join(os.environ.get(f"KEEPSTEP_{name}", "") for name in ("ATTEMPT", "GENERATION"))
+    with contextlib.suppress(FileExistsError):
+        (folder / f"claimed-{start}-{key}").touch(exist_ok=False)
+        return True
+    return False
+
+
+def _record_finish(config: RankConfig, record: Path, pid: int) -> None:
+    """Record that the run's process has ended well, unless it was stopped. It runs at exit."""
+    run = find_run()
+    has_failed = training_exit.exit_code or hasattr(sys, "last_value")
+    if has_failed or os.getpid() != pid or (run and run._stop.is_requested):
+        return
+    with contextlib.suppress(OSError), open_status_page(config) as page:
+        # The rank's own process has no successor, and may have caught SIGTERM by itself.
+        if page.read().pid != pid and not page.read().is_terminated:
+            record.touch()
 
 
 def is_restart() -> bool:
@@ -166,7 +203,7 @@ def _resume_options(options: dict[str, Any]) -> dict[str, str]:
         return {}
     # Take a key even if the script passes its own id, because keys are numbered in order. The
     # script may pass an id only after a restart, and its later runs must still get the same keys.
-    key = next_run_key("wandb", *map(options.get, ("project", "group", "job_type", "name")))
+    key = next_run_key("wandb", *map(user_choice, ("project", "group", "job_type", "name")))
     if key is None:
         return {}
     if options.get("id") or user_choice("run_id"):

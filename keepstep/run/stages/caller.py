@@ -110,6 +110,13 @@ def find_caller(hyperparameters: str = "") -> StageCaller:
     return StageCaller(key, key_in_0_3, label, frozenset(loops))
 
 
+def describe_command(job: str) -> list[str]:
+    """Return the stage's name, or else this process's arguments and the variables of its shell."""
+    if os.environ.get(NAME_VARIABLE):
+        return [os.environ[NAME_VARIABLE]]
+    return _remove_own_values([*_list_added_variables(os.getsid(0)), *read_arguments()], job)
+
+
 def _remove_own_values(words: list[str], job: str) -> list[str]:
     """Return a command without what KeepStep changes: the job's id, and torchrun's variables."""
     own_variables = json.loads(os.environ.get(TORCHRUN_VARIABLE, "{}"))

@@ -99,7 +99,7 @@ def lightning(net):
 
 
 if "broken" in OPTIONS:  # each patch that asks for a key now fails
-    sys.modules["keepstep.integrations.trackers"]._opened = None
+    sys.modules["keepstep.integrations.trackers"].count = None
 if "broken_config" in OPTIONS:
     sys.modules["keepstep.patches.trainers"].WANDB_CONFIG.needs["Config"] += " renamed"
 globals()[LIBRARY](Net(1, 1))
