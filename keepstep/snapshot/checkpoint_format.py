@@ -237,7 +237,7 @@ def parse_manifest(data: bytes) -> CheckpointManifest:
             raise StateError(CHANGED_MANIFEST)
         fields = dict(body)
         fields["files"] = [FileEntry(**entry) for entry in body["files"]]
-        manifest = CheckpointManifest(**fields)
+        manifest = _build_manifest(fields)
         if not _is_plausible(manifest):
             raise StateError(
                 "the manifest has file names or numbers that KeepStep never writes, "
@@ -255,12 +255,15 @@ def parse_manifest(data: bytes) -> CheckpointManifest:
         raise StateError(f"cannot read the manifest: {error!a:.200}") from error
 
 
+def _build_manifest(fields: dict[str, Any]) -> CheckpointManifest:
+    if fields["format"] == 1:
+        from keepstep.older_data import format_1
+
+        return format_1.build_manifest(**fields)
+    return CheckpointManifest(**fields)
+
+
 def check_format(number: int) -> None:
-    if number < USUAL_FORMAT:
-        raise IncompatibleCheckpoint(
-            f"the manifest has format {number}, which this version no longer reads. "
-            "Resume or export it with KeepStep 0.3"
-        )
     if number > FORMAT:
         raise IncompatibleCheckpoint(
             f"the manifest has format {number}, but this version reads only up to {FORMAT}. "
@@ -288,7 +291,7 @@ def _is_plausible(manifest: CheckpointManifest) -> bool:
         numbers += [file.bytes, file.node, file.index_bytes]
     flags = (manifest.finite, manifest.ruined, manifest.elastic)
     return (
-        manifest.format in (USUAL_FORMAT, FORMAT)
+        manifest.format in (1, USUAL_FORMAT, FORMAT)
         and _JOB_ID.fullmatch(manifest.job_id) is not None
         and max(manifest.attempt, manifest.generation) < 10**9  # as in a folder's name
         and sum(file.bytes for file in files) < 1 << 62  # the sum must fit the database too

@@ -161,13 +161,7 @@ def _read_known_revision(connection: Connection) -> str | None:
     current = MigrationContext.configure(connection).get_current_revision()
     if current is None:
         return None
-    known = {script.revision for script in _load_scripts().walk_revisions()}
-    if current < min(known):
-        raise SchemaTooOldError(
-            f"database: its schema {current} is from before KeepStep 0.3, so this version cannot "
-            "read it; first upgrade it with KeepStep 0.3, and let that server run for 15 minutes"
-        )
-    if current not in known:
+    if current not in {script.revision for script in _load_scripts().walk_revisions()}:
         raise SchemaTooNewError(
             f"database: KeepStep {_read_upgrading_version(connection)} upgraded it to "
             f"schema {current}, which this version, {version('keepstep')}, cannot read; "

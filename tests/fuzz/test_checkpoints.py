@@ -4,6 +4,7 @@ import contextlib
 import io
 import json
 import random
+import shutil
 import tarfile
 import zlib
 from collections import Counter, defaultdict, deque
@@ -37,6 +38,7 @@ from tests.keepstep.local_runs import store_checkpoint
 from workers.checkpoint import catalog
 from workers.contract.agent_messages import RestoreRejection
 
+FORMAT_1 = Path(__file__).parents[1] / "releases/0.1/storage/jobs/job-sabxcbtsk2jm/checkpoints/step-000000000020.a1.g0"
 pytestmark = pytest.mark.filterwarnings("ignore")
 TYPE_NAMES = ["|O", "O8", "|V4", "<U1", "(9999,9999)f8", "<f8", "<i4", "load", "_dynamo", "qint32", "ml_dtypes.finfo", "bfloat16", "bits32"]
 GADGETS = [["os", "system"], ["builtins", "eval"], ["subprocess", "Popen"], ["tarfile", "_Stream"], ["torch", "load"], ["torch", "onnx"]]
@@ -80,7 +82,10 @@ def overwrite(path: Path, data: bytes) -> None:
 
 
 @input_counts
-def test_manifests(count: int, checkpoint: Path, tmp_path: Path) -> None:
+@pytest.mark.parametrize("is_format_1", [False, True])
+def test_manifests(count: int, checkpoint: Path, tmp_path: Path, is_format_1: bool) -> None:
+    if is_format_1:
+        checkpoint = shutil.copytree(FORMAT_1, tmp_path / "old/checkpoints" / FORMAT_1.name)
     body = read_body(checkpoint)
 
     def is_accepted(rng: random.Random) -> bool:

@@ -8,9 +8,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import sqlalchemy as sa
 
 import keepstep
 from orchestrator import backups, maintenance
+from orchestrator.database.schema import backup_file, copy_database
 from orchestrator.jobs.store.sql_store import SqlStore
 from orchestrator.settings import ServerSettings
 from orchestrator.storage.checks import require_home
@@ -68,10 +70,39 @@ def test_its_migrations_are_unchanged(release: Path) -> None:
     assert {name: checksum(MIGRATIONS / name) for name in frozen} == frozen, "databases have run these; add a new migration instead"
 
 
+def describe_schema(settings: ServerSettings) -> dict[str, Any]:
+    with maintenance.open_database(settings.database_url) as engine:
+        inspector = sa.inspect(engine)
+        readers = (inspector.get_columns, inspector.get_indexes, inspector.get_foreign_keys, inspector.get_unique_constraints)
+        return {
+            table: [inspector.get_pk_constraint(table), *(sorted(map(repr, read(table))) for read in readers)]
+            for table in inspector.get_table_names()
+        }
+
+
+@pytest.mark.parametrize("kind", [pytest.param("sqlite", marks=pytest.mark.slow), pytest.param("postgresql", marks=pytest.mark.exhaustive)])
+def test_its_database_gets_the_schema_of_a_new_one(release: Path, kind: str, request: pytest.FixtureRequest, tmp_path: Path) -> None:
+    if kind == "sqlite":
+        old_url, new_url = f"sqlite:///{shutil.copy(release / 'backup.db', tmp_path)}", f"sqlite:///{tmp_path}/new.db"
+    else:
+        old_url, new_url = (request.getfixturevalue("postgres").new_database() for _ in range(2))
+        with backup_file(release / "backup.db", "ro") as source, maintenance.open_database(old_url) as target:
+            copy_database(source, target)
+    old, new = (ServerSettings(state_dir=tmp_path, database_url=url) for url in (old_url, new_url))
+    maintenance.upgrade_database(old)
+    maintenance.upgrade_database(new)
+    assert describe_schema(old) == describe_schema(new)
+
+
+@pytest.mark.slow
+def test_its_jobs_keep_their_code(release: Path, server: Running) -> None:
+    assert server.control.store.references.list_needed_bundles() == {file.stem for file in release.glob("storage/bundles/*.zip")}
+
+
 @pytest.mark.slow
 def test_its_api_answers_keep_their_values(release: Path, server: Running) -> None:
     answers = json.loads((release / "answers.json").read_text().replace(str(STATE), str(server.state_dir)))
-    removed = REMOVED_IN_0_4 if release.name == "0.3" else set()
+    removed = REMOVED_IN_0_4 if release.name < "0.4" else set()
     for path, old in answers.items():
         assert list(find_lost_values(old, server.http.get(f"/api/v1{path}").json(), path, removed)) == []
 

@@ -97,14 +97,14 @@ def test_running_members_go_on_within_their_limits(store: SqlStore) -> None:
 def test_sweeps_of_one_name_get_different_labels(tmp_path: Path) -> None:
     change = "UPDATE jobs SET name = 'halving' WHERE name = 'running'"
     query = "SELECT DISTINCT value FROM labels WHERE key = 'sweep' AND value LIKE 'halving%' ORDER BY value"
-    assert upgrade_with(tmp_path, change, query, "sweeps.db") == ["halving", "halving.2"]
+    assert upgrade_with(tmp_path, change, query, "0.3/sweeps.db") == ["halving", "halving.2"]
 
 
 def test_members_keep_the_data_that_their_sweep_named_by_path(tmp_path: Path) -> None:
     change = """INSERT INTO data_references (job_id, kind, source, checkpoint)
         SELECT id, 'inputs', 'job-x', '' FROM jobs WHERE name = 'running' """
     query = "SELECT name FROM jobs JOIN data_references ON job_id = id WHERE source = 'job-x' ORDER BY name"
-    assert upgrade_with(tmp_path, change, query, "sweeps.db") == ["running", "running-0", "running-1"]
+    assert upgrade_with(tmp_path, change, query, "0.3/sweeps.db") == ["running", "running-0", "running-1"]
 
 
 def test_an_unfinished_sweep_names_the_jobs_that_were_never_created(store: SqlStore) -> None:

@@ -43,7 +43,7 @@ from keepstep.snapshot.checkpoint_format import (
     parse_folder_name,
     parse_manifest,
 )
-from keepstep.snapshot.checkpoints.contents import CheckpointContents
+from keepstep.snapshot.checkpoints.contents import CheckpointContents, build_contents
 from keepstep.snapshot.layout import BLOCK
 from keepstep.state.tree import StateError
 from keepstep.system.resource_limits import MARGIN, free_bytes
@@ -555,7 +555,7 @@ def open_contents(folder: CheckpointFolder, manifest: CheckpointManifest) -> Che
         content.seek(start)
         return content
 
-    return CheckpointContents(manifest, open_at)
+    return build_contents(manifest, open_at)
 
 
 def _read_record(folder: CheckpointFolder) -> CheckpointRecord:

@@ -60,14 +60,17 @@ class CheckpointContents:
 
     def tree(self, rank: int, section_kind: SectionKind) -> SavedTree:
         """Return the description of a part, without reading an array."""
-        first_file = shared_file(0) if section_kind is SectionKind.SHARED else rank_file(rank)
-        tree = self._index(first_file).tree
+        tree = self._find_tree(rank, section_kind)
         if tree is None:
             raise StateError(
                 f"the checkpoint of step {self.manifest.step} has no {section_kind} state "
                 f"of rank {rank}"
             )
         return tree
+
+    def _find_tree(self, rank: int, section_kind: SectionKind) -> SavedTree | None:
+        first_file = shared_file(0) if section_kind is SectionKind.SHARED else rank_file(rank)
+        return self._index(first_file).tree
 
     def specs(self, rank: int, section_kind: SectionKind) -> list[LeafSpec]:
         """Return the arrays of a part, in the order of its tree."""
@@ -119,7 +122,9 @@ class CheckpointContents:
 
         It reads only the blocks that the range touches.
         """
-        sums = self.sums(extent.file)
+        return self._read_verified(extent, self.sums(extent.file))
+
+    def _read_verified(self, extent: FileExtent, sums: bytes) -> Iterator[memoryview]:
         file = self._file(extent.file)
         data_end = file.bytes - file.index_bytes
         position = extent.start
@@ -144,7 +149,7 @@ class CheckpointContents:
         blocks_end = min(end + -end % BLOCK, data_end)
         with self._open_at(file, blocks_start) as opened:
             for start in range(blocks_start, blocks_end, BLOCK):
-                data = memoryview(_read_exactly(opened, min(BLOCK, blocks_end - start), file.name))
+                data = memoryview(read_exactly(opened, min(BLOCK, blocks_end - start), file.name))
                 if not matches_checksums(data, sums, start):
                     raise checksum_error(file.name)
                 self._last_block = FileExtent(file.name, start, len(data)), data
@@ -157,15 +162,24 @@ class CheckpointContents:
 
     def _index(self, name: str) -> CheckpointFileIndex:
         if name not in self._indexes:
-            file = self._file(name)
-            with self._open_at(file, file.bytes - file.index_bytes) as opened:
-                self._indexes[name] = parse_index(
-                    file, _read_exactly(opened, file.index_bytes, name)
-                )
+            self._indexes[name] = self._read_index(self._file(name))
         return self._indexes[name]
 
+    def _read_index(self, file: FileEntry) -> CheckpointFileIndex:
+        with self._open_at(file, file.bytes - file.index_bytes) as opened:
+            return parse_index(file, read_exactly(opened, file.index_bytes, file.name))
 
-def _read_exactly(file: RawIOBase | BinaryIO, size: int, name: str) -> bytes:
+
+def build_contents(manifest: CheckpointManifest, open_at: FileOpener) -> CheckpointContents:
+    """Return the reader for the manifest's format."""
+    if manifest.format == 1:
+        from keepstep.older_data.format_1 import Format1Contents
+
+        return Format1Contents(manifest, open_at)
+    return CheckpointContents(manifest, open_at)
+
+
+def read_exactly(file: RawIOBase | BinaryIO, size: int, name: str) -> bytes:
     data = b""
     while len(data) < size:
         more = file.read(size - len(data))

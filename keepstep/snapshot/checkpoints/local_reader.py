@@ -24,7 +24,7 @@ from keepstep.snapshot.checkpoint_format import (
     missing_frozen_error,
     parse_manifest,
 )
-from keepstep.snapshot.checkpoints.contents import CheckpointContents, FileExtent, read_tar_members
+from keepstep.snapshot.checkpoints.contents import FileExtent, build_contents, read_tar_members
 from keepstep.snapshot.slots import SectionKind
 from keepstep.state.shards import ShardBox, plan_copies, whole_box
 from keepstep.state.tree import LeafSpec, StateError, unflatten_tree
@@ -101,7 +101,7 @@ class StoredFiles:
         with self._open(MANIFEST, 0) as opened:
             size = min(self._locations[MANIFEST].size, LARGEST_MANIFEST)
             self.manifest = parse_manifest(opened.read(size))
-        self._contents = CheckpointContents(self.manifest, self._open_at)
+        self._contents = build_contents(self.manifest, self._open_at)
         self._extents = cache(self._contents.extents)
         for entry in self.manifest.files:
             if is_frozen(entry.name) and entry.name not in self._locations:

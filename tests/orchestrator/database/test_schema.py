@@ -1,7 +1,6 @@
 """The migrations create exactly the tables that the code expects, run once, and refuse a newer database."""
 
 import socket
-from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from unittest.mock import Mock
@@ -16,10 +15,7 @@ from orchestrator.cluster.connection import RayCluster
 from orchestrator.database.engine import open_engine, read_transaction, write_transaction
 from orchestrator.database.schema import (
     SchemaTooNewError,
-    SchemaTooOldError,
     find_schema_drift,
-    is_current,
-    require_current,
     upgrade_schema,
 )
 from orchestrator.database.tables import METADATA
@@ -27,7 +23,7 @@ from orchestrator.errors import Unavailable
 from orchestrator.jobs.store.sql_store import SqlStore
 from orchestrator.settings import ServerSettings
 
-NEWEST = "0018"
+NEWEST = "0019"
 
 
 def test_the_migrated_schema_is_the_one_in_the_code(engine: Engine) -> None:
@@ -55,14 +51,6 @@ def test_a_newer_database_is_refused_and_left_alone(engine: Engine) -> None:
         upgrade_schema(engine)
     with read_transaction(engine) as connection:
         assert connection.execute(text("SELECT version_num FROM alembic_version")).scalar() == "9999"
-
-
-@pytest.mark.parametrize("use", [upgrade_schema, require_current, is_current])
-def test_a_database_from_before_the_first_migration_is_refused(engine: Engine, use: Callable[[Engine], object]) -> None:
-    with write_transaction(engine) as connection:
-        connection.execute(text("UPDATE alembic_version SET version_num = '0006'"))
-    with pytest.raises(SchemaTooOldError, match=r"with KeepStep 0\.3"):
-        use(engine)
 
 
 def test_no_migration_runs_while_the_cluster_refuses_this_version(url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

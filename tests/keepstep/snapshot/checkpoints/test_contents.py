@@ -13,7 +13,7 @@ import xxhash
 
 import keepstep
 from keepstep.protocol.rank_config import RankPosition
-from keepstep.snapshot.checkpoint_format import FileEntry, IncompatibleCheckpoint, parse_index, parse_manifest
+from keepstep.snapshot.checkpoint_format import FileEntry, parse_index
 from keepstep.snapshot.checkpoints.contents import CheckpointContents, FileExtent
 from keepstep.snapshot.layout import BLOCK
 from keepstep.snapshot.slots import SectionKind, list_snapshots
@@ -116,8 +116,3 @@ def test_a_forged_index_is_refused(text: bytes) -> None:
     file = FileEntry("rank-0.safetensors", 100 + len(index), "", 0, len(index), xxhash.xxh3_64_hexdigest(index))
     with pytest.raises(StateError, match="cannot read the index of rank-0"):
         parse_index(file, index)
-
-
-def test_an_older_format_is_incompatible_and_not_damaged() -> None:
-    with pytest.raises(IncompatibleCheckpoint):
-        parse_manifest(b'{"manifest": {"format": 1}}')
