@@ -17,6 +17,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import IO
 
+from keepstep.system.nfs import revalidate
 from workers.files.tree import UNPACKED, locate_file, walk_files
 from workers.preparation.context import CannotPrepare, UnusableJob
 from workers.storage.folders import LocalFolder, explain_refusal, local_path
@@ -52,7 +53,8 @@ def _open_entries(
         return
     try:
         with contextlib.ExitStack() as stack:
-            source: Path | IO[bytes] | None = local_path(url)
+            path = local_path(url)
+            source: Path | IO[bytes] | None = path and revalidate(path)
             if source is None:
                 import fsspec
 
@@ -133,8 +135,8 @@ def prepare_working_dir(
         if folder.stat("work") is None:
             _unpack_work(folder, bundle_url, outputs)
         # This folder is for the script's own checkpoints. The handle keeps us from following links.
-        with folder.entered() as handle:
-            (descriptor_path(handle) / "saved").mkdir(exist_ok=True)
+        with folder.entered() as handle, contextlib.suppress(FileExistsError):
+            os.mkdir("saved", dir_fd=handle)
     except OSError as error:
         raise CannotPrepare(f"cannot create the working directory {work}: {error}") from error
     for name in ("keepstep", "keepstep.py"):
@@ -214,4 +216,4 @@ def trust_repository(work: Path, variables: Mapping[str, str]) -> dict[str, str]
 
 def find_missing_files(work: Path, names: Sequence[str]) -> tuple[str, ...]:
     """Return the files that do not exist or cannot be checked. Relative names start at ``work``."""
-    return tuple(name for name in names if not os.path.exists(work / name))
+    return tuple(name for name in names if not os.path.exists(revalidate(work / name)))

@@ -19,6 +19,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 from keepstep.state.tree import StateError
+from keepstep.system.nfs import revalidate_entry
 from workers.contract.names import JOB
 from workers.system.descriptors import HANDLE, closing_fd, descriptor_path, mount_id, open_resolved
 from workers.system.unix_users import FileUser, file_rights_of, has_chosen_rights
@@ -60,10 +61,12 @@ def find_root(path: Path) -> Path | None:
 def enter_folder(root: Path, path: Path, *, cross_mounts: bool) -> Iterator[int]:
     """Yield a handle of ``path``, at or below ``root``.
 
+    Its names, and those on the way, are as storage has them now, whatever NFS had cached.
     Meanwhile, this thread has the job's rights. Raises Untrusted, OSError.
     """
     with closing_fd(open_resolved(root)) as current, contextlib.ExitStack() as rights:
         mount = None if cross_mounts else mount_id(current)
+        revalidate_entry(current)
         # Open one name at a time, so that we can refuse each link or mount on the way.
         for depth, name in enumerate(path.relative_to(root).parts):
             with _checked_handle(current, name, path, stat.S_IFDIR, mount) as folder:
@@ -72,6 +75,7 @@ def enter_folder(root: Path, path: Path, *, cross_mounts: bool) -> Iterator[int]
                     user = _choose_user(root / name, os.fstat(current), os.fstat(folder).st_uid)
                     rights.enter_context(file_rights_of(user))
                 os.dup2(folder, current, inheritable=False)  # move ``current`` one level down
+            revalidate_entry(current)
         yield current
 
 

@@ -5,6 +5,7 @@ Local and network folders use plain system calls, everything else uses fsspec.
 - A job cannot make us leave its folder, or open something that may hang, such as a pipe. See
   ``confinement``.
 - A file gets its final name only after fsync, so an interrupted write never leaves a broken file.
+- No answer comes from the cache of an NFS client, so what another machine has written counts.
 - Free space decides whether a disk is full, not the error code.
 """
 
@@ -25,6 +26,7 @@ from typing import Any, BinaryIO, Protocol
 import xxhash
 
 from keepstep.state.tree import StateError
+from keepstep.system.nfs import revalidate_entry
 from workers.storage.confinement import Untrusted as Untrusted
 from workers.storage.confinement import enter_folder, find_root, open_plain_file
 from workers.storage.uploads import upload_file
@@ -204,7 +206,7 @@ class LocalFolder:
         with contextlib.suppress(FileNotFoundError), self.entered() as folder:
             for name in names:
                 with contextlib.suppress(FileNotFoundError):  # renamed since it was listed
-                    info_by_name[name] = os.stat(name, dir_fd=folder, follow_symlinks=False)
+                    info_by_name[name] = _stat_entry(folder, name)
         return info_by_name
 
     def size(self, name: str) -> int | None:
@@ -215,7 +217,7 @@ class LocalFolder:
     def stat(self, name: str) -> os.stat_result | None:
         """Return the facts of a file, or of a link itself; None if the name does not exist."""
         with contextlib.suppress(FileNotFoundError, NotADirectoryError), self.entered() as folder:
-            return os.stat(self._check_name(name), dir_fd=folder, follow_symlinks=False)
+            return _stat_entry(folder, self._check_name(name))
         return None
 
     def open(self, name: str, mode: str = "rb") -> FileIO:
@@ -481,6 +483,11 @@ def read_small_file(folder: ReadableFolder, name: str, limit: int = 1 << 20) -> 
         if len(data) > limit:
             raise StateError(f"{name} has more than {limit} bytes, so KeepStep did not write it")
     return bytes(data)
+
+
+def _stat_entry(folder: int, name: str) -> os.stat_result:
+    revalidate_entry(folder, name)
+    return os.stat(name, dir_fd=folder, follow_symlinks=False)
 
 
 def _create_exclusively(name: str, folder: int) -> int:

@@ -51,7 +51,7 @@ class NotMounted(OSError):
 def has_owner(storage_url: str) -> bool:
     """Return whether the file exists, whatever it holds. Raises OSError."""
     try:
-        open_folder(storage_url).open(OWNER).close()  # NFS would answer a stat from its cache
+        open_folder(storage_url).open(OWNER).close()
     except FileNotFoundError, NotADirectoryError:
         return False
     except StateError:  # the job has put something else there

@@ -11,13 +11,14 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
+from keepstep.system.nfs import revalidate, statx
+
 # Such a descriptor only names a file. It needs no right to read it, and has no effect on pipes or
 # devices.
 HANDLE = os.O_PATH | os.O_NOFOLLOW
 FOLDER_HANDLE = HANDLE | os.O_DIRECTORY
 
 # From statx(2), which Python does not offer.
-_statx = getattr(ctypes.CDLL(None), "statx", None)
 _AT_EMPTY_PATH = 0x1000
 _AT_STATX_DONT_SYNC = 0x4000
 _STATX_MNT_ID = 0x1000
@@ -43,8 +44,8 @@ def mount_id(descriptor: int) -> int:
     Unlike ``st_dev``, it also tells bind mounts apart.
     """
     answer = ctypes.create_string_buffer(_MOUNT_ID_IN_ANSWER.size)
-    if _statx is not None:
-        _statx(descriptor, b"", _AT_EMPTY_PATH | _AT_STATX_DONT_SYNC, _STATX_MNT_ID, answer)
+    if statx is not None:
+        statx(descriptor, b"", _AT_EMPTY_PATH | _AT_STATX_DONT_SYNC, _STATX_MNT_ID, answer)
     return int(_MOUNT_ID_IN_ANSWER.unpack(answer.raw)[0])
 
 
@@ -56,8 +57,8 @@ def open_resolved(path: Path) -> int:
     """
     try:
         return _open_without_links(path.absolute())
-    except NotADirectoryError:
-        return _open_without_links(Path(os.path.realpath(path)))
+    except NotADirectoryError, FileNotFoundError:  # a link, or a miss that NFS may have cached
+        return _open_without_links(revalidate(Path(os.path.realpath(path))))
 
 
 def _open_without_links(path: Path) -> int:

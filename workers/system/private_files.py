@@ -11,6 +11,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from keepstep.protocol.node_files import write_atomically
+from keepstep.system.nfs import revalidate
 
 # All but the owner; all but the owner and the group.
 OTHERS = 0o077
@@ -147,7 +148,7 @@ def make_storage_folder(folder: Path) -> None:
         # We set the mode at once, because a chmod by a user outside the group would clear setgid.
         folder.mkdir(mode=0o770 if _is_group_shared(folder.parent) else 0o700)
     except FileExistsError:
-        if not folder.is_dir():
+        if not revalidate(folder).is_dir():
             raise
     else:
         # The umask may have removed the group's rights. We change the mode only if it has, because
@@ -281,7 +282,7 @@ def path_exists(path: Path) -> bool:
     ``Path.exists`` would take an outage or a lack of rights for a missing file.
     """
     try:
-        path.stat()
+        revalidate(path).stat()
     except FileNotFoundError, NotADirectoryError:
         return False
     return True

@@ -25,6 +25,7 @@ from keepstep.run.stages.caller import CONCURRENT, StageCaller, find_record, has
 from keepstep.run.stages.sequence import KEY_CHANGED
 from keepstep.run.step_down import leave_warning
 from keepstep.state.saved_stages import StageKey, StageSummary, find_saved_stage, name_differences
+from keepstep.system.nfs import revalidate
 
 
 class OwnCheckpoint(NamedTuple):
@@ -64,7 +65,7 @@ class CheckpointFallback:
     def _begin_record(self, caller: StageCaller) -> _Record:
         start = [os.environ.get(f"KEEPSTEP_{name}") for name in ("ATTEMPT", "GENERATION")]
         records = []
-        for file in self._folder.glob("*.json"):
+        for file in revalidate(self._folder).glob("*.json"):
             with contextlib.suppress(OSError, ValueError, TypeError):
                 records.append(_Record(**json.loads(file.read_text())))
         begun = [StageKey(**record.key) for record in records if record.start == start]
@@ -157,7 +158,7 @@ def _read_write_time(path: str) -> int | None:
 
             file_system, name = url_to_fs(path)
             return 0 if file_system.exists(name) else None
-        files = filter(Path.is_file, [Path(path), *Path(path).rglob("*")])
+        files = filter(Path.is_file, [revalidate(Path(path)), *Path(path).rglob("*")])
         return min((file.stat().st_mtime_ns for file in files), default=None)
     except OSError:
         return None
