@@ -354,6 +354,8 @@ def print_upload_summary(summary: dict[str, Any]) -> None:
     """Print what is uploaded of a working directory, and what each ignore rule leaves out."""
     files = format_quantity(summary["files"], "file")
     print_remark(f"upload: {files}, {format_bytes(summary['bytes'])}")
+    if names := ", ".join(summary["env_files"]):
+        print_remark(f"secret: {names}: the job gets it, but downloads leave it out")
     for item in summary["left_out"][:MAX_LEFT_OUT]:
         unnamed = item["count"] - len(item["paths"])
         paths = ", ".join(item["paths"]) + (f" and {unnamed} more" if unnamed else "")

@@ -13,7 +13,7 @@ from __future__ import annotations
 import base64
 import json
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import is_dataclass, replace
 from functools import cache
 from itertools import repeat
@@ -241,6 +241,34 @@ def find_secrets(env: Mapping[str, str]) -> list[str]:
     return [
         name for name, value in env.items() if SECRET_NAME.search(name) or has_url_secret(value)
     ]
+
+
+_PASSWORD_NAME = re.compile(
+    r"PASSW|PASSPHRASE|SECRET|(PASS|PWD?|AUTH|CREDS?|CREDENTIALS?)_?\d*$", re.IGNORECASE
+)
+# Names of models and paths consist of words and numbers, as in Qwen2.5-7B or resnext101_32x8d.
+_RANDOM_TEXT = re.compile(
+    r"""[a-z]\d+[a-z]+\d+[a-z]  # digits among letters
+    | [a-z\d]{30} | (?=[a-z]{0,15}\d)(?=\d{0,15}[a-z])[a-z\d]{16}  # too long for a word
+    | ^(?=.*\d)(?=.*[a-z])(?!.*://)\S*([!\#%&^@]|\$(?![{(a-z_]))\S*$  # as rules for passwords ask
+    """,
+    re.IGNORECASE | re.VERBOSE,
+)
+
+
+def select_secret_values(variables: Sequence[tuple[str, str]]) -> tuple[list[str], list[str]]:
+    """Return the secret and the doubtful values among an env file's variables, for ``SecretMask``.
+
+    The others look like settings, which a log must still show.
+    """
+    secret = [
+        value
+        for name, value in variables
+        if _PASSWORD_NAME.search(name)
+        or has_url_secret(value)
+        or _RANDOM_TEXT.search(value[:LONGEST_PASSWORD])
+    ]
+    return secret, [value for name, value in variables if SECRET_NAME.search(name)]
 
 
 def find_written_secret(spec: Mapping[str, object]) -> str | None:

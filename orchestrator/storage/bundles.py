@@ -31,8 +31,10 @@ from pydantic import TypeAdapter
 
 from keepstep.client.submission.bundle import MIB, describe_entry, hides_keepstep
 from keepstep.client.submission.git_commit import COMMIT_RECORD
+from keepstep.common.secret_files import MAX_KEY_BYTES, USE_SECRETS, is_credential
 from keepstep.common.validation import MAX_ENTRIES, MAX_PACKED, MAX_UNPACKED, is_plain_path
 from orchestrator.jobs.model.entities import CodeCommit
+from workers.files.tree import format_file_names
 from workers.preparation.working_dir import open_bundle
 from workers.storage.folders import open_folder
 
@@ -113,6 +115,8 @@ def check_bundle(path: Path) -> StagedBundle:
             for entry in entries:
                 _check_entry(entry)
             damaged = archive.testzip()
+            if damaged is None:
+                _refuse_credentials(archive)
     except (*ARCHIVE_ERRORS, OSError) as error:  # OSError: it has sought before the start
         raise BadBundleError(f"not a valid zip archive: {error}; {REPACK}") from error
     if damaged is not None:
@@ -142,6 +146,22 @@ def _check_entry(entry: zipfile.ZipInfo) -> None:
         raise BadBundleError(
             "a top-level `keepstep` module hides the package that training scripts import; "
             "rename it"
+        )
+
+
+def _refuse_credentials(archive: zipfile.ZipFile) -> None:
+    names = [
+        entry.filename
+        for entry in archive.infolist()
+        if not entry.is_dir()
+        and is_credential(
+            entry.filename, archive.read(entry) if entry.file_size <= MAX_KEY_BYTES else b""
+        )
+    ]
+    if names:
+        raise BadBundleError(
+            f"contains keys or login files: {format_file_names(map(repr, names))}. All viewers of "
+            f"a job can download its code. Pack it without them, and {USE_SECRETS}"
         )
 
 

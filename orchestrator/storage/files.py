@@ -1,6 +1,7 @@
 """The files of a job that users can list and download: ``outputs/``, ``work/`` and ``saved/``.
 
 A job can write to its folder. So we offer only plain files with plain paths, and follow no links.
+Env files and login files are never offered.
 
 Outputs are listed in manifests. The script's own folders are walked in local storage. In remote
 storage, the nodes copy them as versions, and list those in indexes.
@@ -15,6 +16,7 @@ from itertools import islice
 
 import xxhash
 
+from keepstep.common.secret_files import is_secret_file
 from keepstep.common.validation import is_plain_path
 from keepstep.state.tree import StateError
 from orchestrator.errors import NotFoundError, RefusedError
@@ -87,7 +89,8 @@ class JobFileReader:
         """Yield the files at or below ``top``. Raises ListTooLarge if they need too much memory."""
         budget = self._new_budget()
         for file in self._list_candidates(top):
-            if (not top or is_below(file.path, top)) and not is_below(file.path, GIT_FOLDER):
+            is_hidden = is_below(file.path, GIT_FOLDER) or is_secret_file(file.path)
+            if (not top or is_below(file.path, top)) and not is_hidden:
                 budget.charge(file.path, file.xxh3 or "")
                 yield file
 
@@ -142,6 +145,10 @@ class JobFileReader:
 
     def _build_not_found_error(self, path: str) -> NotFoundError:
         job = self._job_id
+        if is_secret_file(path):
+            return NotFoundError(
+                "file_not_found", f"{path!r} may hold secrets, so KeepStep never shows it"
+            )
         # A declared output that is not stored yet gets its own explanation.
         if path in (
             f"{outputs.FOLDER}/{name}" for name in self._output_names

@@ -243,7 +243,7 @@ class JobFileManager:
             left_out = store_outputs(spec, generation, self._context.home, tick)
             if left_out:
                 why = (
-                    "they are pipes, or links that are broken, circular, "
+                    "they are env files, login files, pipes, or links that are broken, circular, "
                     "or lead out of the job's folders"
                 )
                 self._report(

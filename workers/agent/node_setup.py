@@ -8,6 +8,7 @@ import contextlib
 import os
 from pathlib import Path
 
+from keepstep.common.secrets import select_secret_values
 from keepstep.protocol.reasons import EventReason
 from workers.agent.isolation import IsolationResult
 from workers.agent.node_context import NodeContext
@@ -17,7 +18,7 @@ from workers.contract.messages import FailureClass
 from workers.preparation.context import CannotPrepare, ChangedInput, PreparationContext, UnusableJob
 from workers.preparation.node import prepare_node
 from workers.preparation.runtime import NODE_RUNTIME, PreparedRuntime
-from workers.preparation.working_dir import StorageRefused, prepare_working_dir
+from workers.preparation.working_dir import StorageRefused, prepare_working_dir, read_env_files
 from workers.storage.folders import local_path
 from workers.system.background import run_in_thread
 from workers.system.disks import is_in_memory
@@ -150,6 +151,9 @@ class NodeSetup:
             spec.bundle_url,
             spec.outputs.values(),
         )
+        env_file_variables = await run_in_thread(read_env_files, spec.bundle_url)
+        for mask in (self._context.mask, self._preparation.mask):
+            mask.add(*select_secret_values(env_file_variables))
         # A job without a runtime of its own and without inputs just uses the node's Python.
         runtime = await self._build_runtime(working_dir) if spec.prepares else NODE_RUNTIME
         # A cleaner of /tmp may have removed the folders during a long build. From now on, we hold

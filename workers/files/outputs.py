@@ -13,6 +13,7 @@ from typing import Annotated
 
 from pydantic import Field, TypeAdapter
 
+from keepstep.common.secret_files import is_secret_file
 from keepstep.common.validation import is_plain_path
 from keepstep.state.tree import StateError
 from workers.contract.group_spec import GroupSpec
@@ -129,7 +130,8 @@ def list_output(home: Path, name: str, top: str) -> OutputListing:
             continue
         for real_name, info in entries.items():
             script_path = path + real_name.removeprefix(str(target))
-            if stat.S_ISREG(info.st_mode):
+            # Behind a link, a secret file would be stored under a name that hides what it is.
+            if stat.S_ISREG(info.st_mode) and not is_secret_file(real_name):
                 output.files[script_path] = real_name, info
             elif stat.S_ISLNK(info.st_mode):
                 pending.append((script_path, (*links, real_name)))

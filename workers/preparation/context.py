@@ -87,7 +87,7 @@ class PreparationContext:
         self.package_conflicts = ""
         self._node_label = node
         self._changed = changed
-        self._mask = SecretMask(secrets.values())
+        self.mask = SecretMask(secrets.values())
         self._deadline = time.monotonic() + spec.timeouts.prepare_s
         self._log = b""
         self._stored_log = b""
@@ -156,8 +156,8 @@ class PreparationContext:
             if log != self._stored_log and not self._closed:  # a closed job's folder may be gone
                 with contextlib.suppress(Exception):  # a log must not stop a job
                     # Leave out the end of the log if it may be the start of a secret.
-                    safe_length = self._mask.maskable_length(log)
-                    text = self._mask.data(log[:safe_length])
+                    safe_length = self.mask.maskable_length(log)
+                    text = self.mask.data(log[:safe_length])
                     open_folder(self.spec.storage_url).child(PREPARATION_LOGS).write(
                         self._log_name, [title, text]
                     )

@@ -7,7 +7,9 @@ the bundle's entries, and zipfile never writes outside of the target.
 
 import contextlib
 import hashlib
+import io
 import os
+import re
 import shutil
 import tempfile
 import uuid
@@ -17,6 +19,9 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import IO
 
+from dotenv.parser import parse_stream
+
+from keepstep.common.secret_files import is_env_file
 from keepstep.system.nfs import revalidate
 from workers.files.tree import UNPACKED, locate_file, walk_files
 from workers.preparation.context import CannotPrepare, UnusableJob
@@ -27,6 +32,7 @@ from workers.system.processes import USERS_TMP
 from workers.system.unix_users import user_folder
 
 EVERYTHING = (".",)
+MAX_ENV_FILE_CHARACTERS = 64 * 1024
 
 
 def open_bundle(source: Path | IO[bytes]) -> zipfile.ZipFile:
@@ -94,6 +100,20 @@ def hash_bundle_paths(url: str | None, paths: Collection[str]) -> str:
                 repr((entry.filename, entry.external_attr >> 16, content_hash)).encode()
             )
     return total_hash.hexdigest()
+
+
+def read_env_files(url: str | None) -> list[tuple[str, str]]:
+    """Return the names and values in a bundle's env files. Raises like ``unpack_bundle``."""
+    variables = []
+    with _open_entries(url, EVERYTHING) as entries:
+        for bundle, entry in entries:
+            if is_env_file(entry.filename):
+                with io.TextIOWrapper(bundle.open(entry), "utf-8-sig", "replace") as file:
+                    # A script that prints the file also shows the lines that are commented out.
+                    text = re.sub(r"(?m)^[# \t]+", "", file.read(MAX_ENV_FILE_CHARACTERS))
+                lines = parse_stream(io.StringIO(text))
+                variables += [(line.key, line.value) for line in lines if line.key and line.value]
+    return variables
 
 
 PLACEHOLDERS = (".gitkeep", ".gitignore", ".keep")  # they only make git keep a folder

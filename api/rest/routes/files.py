@@ -67,7 +67,7 @@ async def list_files(
 ) -> Page[schemas.File]:
     """The stored outputs, the working directory and `KEEPSTEP_CHECKPOINT_DIR`, sorted by path.
 
-    Leaves out links, pipes, mounts, folders
+    Leaves out env files such as `.env`, login files, links, pipes, mounts, folders
     that the job cannot read or that are over 100 deep, and names with a backslash or invalid UTF-8.
     If `path` contains such a folder, the answer is 409 `files_damaged`.
     """

@@ -27,6 +27,7 @@ from keepstep.client.errors import BadInput
 from keepstep.client.submission.git_commit import build_git_files
 from keepstep.client.submission.ignore_rules import IgnoreRules
 from keepstep.common.formatting import format_mib
+from keepstep.common.secret_files import MAX_KEY_BYTES, USE_SECRETS, is_credential, is_env_file
 from keepstep.common.validation import MAX_ENTRIES, MAX_NAME, MAX_PACKED, MAX_UNPACKED
 
 # This is an environment variable, because whoever made a link can also edit the files beside it.
@@ -38,6 +39,7 @@ KEEPSTEP_FOLDER = "keepstep/"  # an empty folder of that name would hide KeepSte
 MAX_IGNORED_SUBFOLDERS = 100
 MAX_IGNORED_ENTRIES = 20_000
 MAX_NAMED_PATHS = 3  # of each ignore rule, in a summary
+CREDENTIAL_RULE = f"keys and login files are never uploaded; {USE_SECRETS}"
 
 
 @dataclass(frozen=True)
@@ -70,10 +72,19 @@ class FolderSurvey:
     def summary(self) -> dict[str, Any]:
         """Return the totals, and the first paths of each ignore rule, as JSON values."""
         left_out = [
-            {"rule": rule, "paths": sorted(names)[:MAX_NAMED_PATHS], "count": len(names)}
+            {
+                "rule": rule,
+                "paths": sorted(names)[: None if rule == CREDENTIAL_RULE else MAX_NAMED_PATHS],
+                "count": len(names),
+            }
             for rule, names in self.left_out.items()
         ]
-        return {"files": len(self.files), "bytes": self.size, "left_out": left_out}
+        return {
+            "files": len(self.files),
+            "bytes": self.size,
+            "left_out": left_out,
+            "env_files": [file.name for file in self.files if is_env_file(file.name)],
+        }
 
 
 @dataclass(frozen=True)
@@ -89,13 +100,13 @@ class _PendingFolder:
 def survey_folder(root: Path) -> FolderSurvey:
     """List what a folder's bundle includes and leaves out.
 
-    It reads only the files with ignore rules, and asks git for the commit. Raises BadInput.
+    It reads ignore rules and small files, and asks git for the commit. Raises BadInput.
     """
     if not root.is_dir():
         raise BadInput(f"{root} is not a folder", field="working_dir")
     files: list[IncludedFile] = []
     folders: set[str] = set()
-    left_out: dict[str, list[str]] = {}
+    left_out: dict[str, list[str]] = {CREDENTIAL_RULE: []}  # first, because a summary is cut short
     # ``rule`` describes the ignore rule that leaves the path out, and is None for a path to upload.
     # The name of a folder ends with a slash.
     for name, entry, rule in _walk(root):
@@ -103,7 +114,11 @@ def survey_folder(root: Path) -> FolderSurvey:
             left_out.setdefault(rule, []).append(name)
         if not name.endswith("/"):
             if rule is None:
-                files.append(_describe_file(entry, name))
+                file = _describe_file(entry, name)
+                if _exposes_credential(file):
+                    left_out[CREDENTIAL_RULE].append(name)
+                else:
+                    files.append(file)
         elif (
             entry.name not in NEVER_CREATED_FOLDERS
             and not name.startswith(KEEPSTEP_FOLDER)
@@ -120,8 +135,19 @@ def survey_folder(root: Path) -> FolderSurvey:
     return FolderSurvey(
         files=tuple(sorted(files, key=lambda file: file.name)),
         folders=tuple(sorted(folders - implied_folders)),
-        left_out=left_out,
+        left_out={rule: names for rule, names in left_out.items() if names},
         git_files=build_git_files(root.resolve(), (file.name for file in files)),
+    )
+
+
+def _exposes_credential(file: IncludedFile) -> bool:
+    """Return whether a file is a key or a login file, or a link that hides an env file's name."""
+    target = file.path.resolve().as_posix() if file.path.is_symlink() else file.name
+    content = file.path.read_bytes() if file.size <= MAX_KEY_BYTES else b""
+    return (
+        is_credential(file.name, content)
+        or is_credential(target, b"")
+        or (is_env_file(target) and not is_env_file(file.name))
     )
 
 

@@ -5,6 +5,7 @@ import base64
 import json
 import os
 import pickle
+import zipfile
 from dataclasses import replace
 from pathlib import Path
 from urllib.parse import quote
@@ -185,3 +186,18 @@ async def test_env_values_that_look_like_secrets_are_masked_too(tmp_path: Path) 
         reported, log = repr(report), one.log(0)
     assert log.startswith("0 *** s\n")
     assert "hunter2" not in reported + log
+
+
+@pytest.mark.slow
+async def test_the_secrets_of_an_env_file_are_masked_and_its_settings_are_not(tmp_path: Path) -> None:
+    with zipfile.ZipFile(bundle := tmp_path / "code.zip", "w") as packed:
+        packed.writestr("conf/.env", "\ufeffexport DB_PASS='swordfish'\r\n# DB_PASS=old-swordfish\r\nMODEL=bert-base-uncased\r\n")
+    script = "print('swordfish old-swordfish bert-base-uncased', flush=True); raise ValueError('swordfish')"
+    async with led(local_spec(tmp_path, bundle_url=str(bundle)), script) as group:
+        await group.launch()
+        ranks = group.agents[0].ranks
+        await group.until(lambda: not ranks.living, checkpointing=False)
+        await asyncio.to_thread(ranks.settle)
+    log = (tmp_path / "logs/a1/g0/rank-0.log").read_text()
+    assert log.startswith("*** *** bert-base-uncased\n")
+    assert "swordfish" not in log
