@@ -109,6 +109,7 @@ def assemble_control_plane(
     public_url: str = "",
     uids: range = DEFAULT_UIDS,
     isolate_admins: bool = False,
+    trust_submitters: bool = False,
     cluster_problem: Callable[[], str | None] = lambda: None,
 ) -> ControlPlane:
     """Create a server's parts without starting them.
@@ -117,7 +118,7 @@ def assemble_control_plane(
     - ``keys`` returns the keys for secrets.
     - ``ranks_may_outlive_ray``: nodes may be on other machines.
     - ``closed``: folders that only an admin's jobs may name.
-    - ``uids``, ``isolate_admins``: how projects get Unix users; see ``ProjectUsers``.
+    - ``uids``, ``isolate_admins``, ``trust_submitters``: see ``ProjectUsers``.
     - ``cluster_problem``: see ``ServerHealth``.
     - Without ``monitors`` or ``storage_check``, the reconciler skips that part of its work.
     """
@@ -129,7 +130,7 @@ def assemble_control_plane(
     stored_checkpoints = StoredCheckpoints(lambda: require_marker(store, storage))
     costs = costs or CostService(store, clock)
     inventory = InventoryUpdater(store, stored_checkpoints, folder_of)
-    unix_users = ProjectUsers(store, layout, uids, isolate_admins)
+    unix_users = ProjectUsers(store, layout, uids, isolate_admins, trust_submitters)
     references = DataReferences(store, layout)
     service = JobService(store, clock, wake, secrets, costs)
     validator = SpecValidator(
@@ -155,7 +156,14 @@ def assemble_control_plane(
         choose_user=unix_users.choose_user,
     )
     observer = ClusterObserver(
-        store, groups, nodes, secrets, config or SchedulerConfig(), clock, folder_of
+        store,
+        groups,
+        nodes,
+        secrets,
+        config or SchedulerConfig(),
+        clock,
+        folder_of,
+        find_blocked=unix_users.find_blocked,
     )
     node_service = NodeService(store.nodes, nodes, clock, wake)
     drills = DrillService(service, references, node_service, clock, groups, wake)
@@ -174,6 +182,7 @@ def assemble_control_plane(
         node_pass=NodePass(store.nodes, monitors, clock, wake, storage=storage_check),
         config=config,
         with_user=unix_users.with_user,
+        find_blocked=unix_users.find_blocked,
         cost_pass=CostPass(store, costs),
     )
     services = UseCases(
@@ -196,10 +205,10 @@ def assemble_control_plane(
         use_ticket=store.accounts.use_ticket,
         audit=store.audit.page,
         ownership=OwnershipService(store.projects),
-        users=UserService(store.accounts, clock),
+        users=UserService(store.accounts, clock, unix_users.refuse_exposure),
         projects=projects,
         targets=TargetService(store.outbox, FernetVault(keys), clock, webhook_url, public_url),
-        status=StatusService(store, node_service, clock),
+        status=StatusService(store, node_service, unix_users, clock),
     )
     return ControlPlane(services, reconciler, lease, store, clock)
 
@@ -319,6 +328,7 @@ def _assemble_for_ray(
         uids=settings.uids,
         user_limits=settings.user_limits,
         isolate_admins=settings.isolate_admins,
+        trust_submitters=settings.trust_submitters,
         closed=[str(settings.state_dir), "/proc", "/dev"],
         webhook_url=settings.webhook_url.get_secret_value() if settings.webhook_url else None,
         public_url=settings.public_url or "",

@@ -219,6 +219,10 @@ class ServerSettings(BaseSettings):
     isolate_admins: bool = Field(
         False, description="give projects a Unix user even while all users are admins; needs root"
     )
+    trust_submitters: bool = Field(
+        False,
+        description="without root, still add users who run jobs. They can read the admin's token",
+    )
 
     @field_validator("project_uids")
     @classmethod

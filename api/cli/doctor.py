@@ -349,7 +349,10 @@ def _check_isolation(settings: ServerSettings) -> str:
     except Unavailable:
         return "unknown until the database answers"
     # Each gap is a sentence that describes a flaw in the isolation of ordinary users' jobs.
-    gaps = isolation_gaps(projects, users, inspect_isolation(settings.storage))
+    support = inspect_isolation(
+        settings.storage, settings.isolate_admins, settings.trust_submitters
+    )
+    gaps = isolation_gaps(projects, users, support)
     if gaps:
         raise AdmissionError(
             ". ".join(gaps), "see “Keep jobs apart” in the guide “Share a cluster”"
@@ -374,7 +377,7 @@ def _check_isolation(settings: ServerSettings) -> str:
             )
     elif tls.lacks_tls(settings.ray_address):
         raise AdmissionError(
-            f"Ray does not use TLS, so jobs of these projects will fail: {', '.join(isolated)}",
+            f"Ray does not use TLS, so jobs of these projects cannot start: {', '.join(isolated)}",
             TURN_ON_TLS,
         )
     return f"these projects have their own Unix users: {', '.join(isolated)}"

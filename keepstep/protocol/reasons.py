@@ -45,6 +45,8 @@ class Reason(StrEnum):
     """the job waits, because its storage gives errors, hangs, is full or is not mounted"""
     NEEDS_ACTION = "NeedsAction"
     """the job waits for a person, for example because restarts don't help. See its message"""
+    UNIX_USER_REFUSED = "UnixUserRefused"
+    """a machine cannot run the job as its project's Unix user. The job waits as `NeedsAction`"""
     NODE_LOST = "NodeLost"
     """the job lost a node or all its processes, and goes back to the queue"""
 
@@ -74,7 +76,7 @@ class Reason(StrEnum):
     BUDGET_SPENT = "BudgetSpent"
     """ranks keep crashing or lack memory without a new step, or `restart.enabled` is false"""
     CANNOT_START = "CannotStart"
-    """the job may not use its Unix user or its storage folder. For an attempt also: it started too
+    """the job may not use its storage folder. For an attempt also: it started too
     slowly, had no room for its checkpoint, or a GPU kept failing"""
     NO_VALID_CHECKPOINT = "NoValidCheckpoint"
     """all checkpoints are damaged, or the newest needs another number of ranks or version"""

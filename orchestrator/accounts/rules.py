@@ -6,35 +6,35 @@ to such a user only if it runs as root.
 A user's limits only refuse new work. They never stop a job or delete data. Admins have none.
 """
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
+from keepstep.common.formatting import format_names
 from orchestrator.accounts.model import ALL_PROJECTS, Project, UserRecord, UserRole
 
 # Above the defaults of useradd's subordinate ids, systemd's containers, FreeIPA and SSSD.
 DEFAULT_UIDS = range(2_010_000_000, 2_100_000_000)
+JOB_ROLES = (UserRole.SUBMITTER, UserRole.OPERATOR)  # they run jobs, but are no admins
 
 
 @dataclass(frozen=True)
 class IsolationSupport:
     """What an installation offers.
 
-    ``obstacles``: why a Unix user cannot run jobs there, each with its remedy.
+    ``obstacles``: why a Unix user cannot run jobs there, each with its remedy. The last two
+    fields are the server's settings.
     """
 
     switches_users: bool
     object_store: bool = False
     obstacles: tuple[str, ...] = ()
+    isolate_admins: bool = False
+    trust_submitters: bool = False
 
 
 def shared_projects(projects: Sequence[Project], users: Sequence[UserRecord]) -> list[Project]:
     """Return the projects in which someone other than an admin may run jobs."""
-    project_names = {
-        name
-        for user in users
-        if user.role in (UserRole.SUBMITTER, UserRole.OPERATOR)
-        for name in user.projects
-    }
+    project_names = {name for user in users if user.role in JOB_ROLES for name in user.projects}
     return [
         project
         for project in projects
@@ -50,31 +50,64 @@ def forbids_root(users: Sequence[UserRecord]) -> bool:
     return any(user.role is not UserRole.ADMIN for user in users)
 
 
+def find_exposed_users(
+    projects: Iterable[Project], users: Sequence[UserRecord], support: IsolationSupport
+) -> set[str]:
+    """Return the users whose jobs could read the admin's token, unless the admin accepts that."""
+    if support.switches_users or support.isolate_admins or support.trust_submitters:
+        return set()
+    # ALL_PROJECTS is never among these, because it includes projects that do not exist yet.
+    apart = {project.name for project in projects if project.unix_user}
+    return {
+        user.name
+        for user in users
+        if user.role in JOB_ROLES and not apart.issuperset(user.projects)
+    }
+
+
+def explain_exposure(names: Iterable[str]) -> str:
+    return (
+        f"Jobs of {format_names(sorted(names))} can read the admin's token, and all jobs' files "
+        "and secrets, because KeepStep does not run as root. To keep jobs apart, run KeepStep as "
+        "root. To accept the risk, set `trust_submitters = true` in config.toml, and restart "
+        "the server"
+    )
+
+
+def find_blocked_projects(
+    projects: Iterable[Project], users: Sequence[UserRecord], support: IsolationSupport
+) -> list[Project]:
+    """Return the projects whose jobs must wait, because their Unix user could not run them."""
+    if not (support.switches_users and support.obstacles):
+        return []
+    all_need_user = support.isolate_admins or forbids_root(users)
+    return [project for project in projects if all_need_user or project.uid or project.unix_user]
+
+
+def explain_blocked(projects: Sequence[Project], support: IsolationSupport) -> str:
+    return (
+        f"Jobs of {_name_projects(projects)} wait, because they need a Unix user of their own, "
+        f"and {'. Also, '.join(support.obstacles)}"
+    )
+
+
+def find_isolation_fault(
+    projects: Sequence[Project], users: Sequence[UserRecord], support: IsolationSupport
+) -> str | None:
+    """Return the gap that an admin must fix, with its remedy."""
+    if blocked := find_blocked_projects(projects, users, support):
+        return explain_blocked(blocked, support)
+    exposed = find_exposed_users(projects, users, support)
+    return explain_exposure(exposed) if exposed else None
+
+
 def isolation_gaps(
     projects: Sequence[Project], users: Sequence[UserRecord], support: IsolationSupport
 ) -> list[str]:
-    """Return a warning for each way in which jobs are not kept apart, or cannot run.
-
-    An installation that only admins use has none.
-    """
+    """Return a warning for each way in which jobs are not kept apart, or cannot run."""
     shared = shared_projects(projects, users)
-    # An exposed project names no Unix user, and KeepStep cannot switch to one. All other projects
-    # are isolated: their jobs must run as their own Unix user. ``support.obstacles`` lists what
-    # prevents that on this installation, and each obstacle makes those jobs fail.
-    exposed = [
-        project for project in shared if not support.switches_users and project.unix_user is None
-    ]
-    needing_user = projects if support.switches_users and forbids_root(users) else shared
-    isolated = [project for project in needing_user if project not in exposed]
-    gaps = []
-    if exposed:
-        gaps.append(
-            f"Jobs of {_name_projects(exposed)} run as the user of Ray, "
-            "because KeepStep does not run as root. "
-            "Whoever submits there can read the admin's token, and read, "
-            "change and delete all jobs' files and secrets. "
-            "To keep jobs apart, run KeepStep as root"
-        )
+    fault = find_isolation_fault(projects, users, support)
+    gaps = [fault] if fault else []
     for unix_user in sorted({project.unix_user for project in shared if project.unix_user}):
         same_user_projects = [project for project in projects if project.unix_user == unix_user]
         if len(same_user_projects) > 1:
@@ -82,12 +115,10 @@ def isolation_gaps(
                 f"Jobs of {_name_projects(same_user_projects)} all run as {unix_user}, "
                 "so they can read each other's files and secrets. Give each its own"
             )
-    if isolated:
-        gaps += [
-            f"Jobs of {_name_projects(isolated)} will fail, because {obstacle}"
-            for obstacle in support.obstacles
-        ]
-    if isolated and support.object_store:
+    has_isolated_jobs = any(project.unix_user for project in shared) or (
+        support.switches_users and forbids_root(users)
+    )
+    if has_isolated_jobs and support.object_store:
         gaps.append(
             "The storage is an object store, so only its own rules keep projects apart, "
             "and their jobs do not get the nodes' login. "
@@ -97,7 +128,7 @@ def isolation_gaps(
 
 
 def _name_projects(projects: Sequence[Project]) -> str:
-    names = ", ".join(project.name for project in projects)
+    names = format_names([project.name for project in projects])
     return f"project {names}" if len(projects) == 1 else f"the projects {names}"
 
 

@@ -6,7 +6,7 @@ Notifications use the same sentences. Times are Unix seconds.
 """
 
 from collections import defaultdict
-from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import groupby
 from typing import NamedTuple
@@ -253,6 +253,8 @@ class StatusInput:
     node_faults: Sequence[NodeEventRecord] = ()
     alarms: Sequence[tuple[str, str, float]] = ()
     projects: Sequence[Project] = ()
+    isolation_fault: str | None = None
+    blocked_projects: Collection[str] = ()  # whose jobs wait because of that fault
     jobs: Sequence[Job] = ()
     incidents: Sequence[Incident] = ()
     warnings: Mapping[str, Sequence[JobEvent]] = field(default_factory=dict)
@@ -289,6 +291,9 @@ def sum_up(world: StatusInput, now: float) -> tuple[list[StatusItem], list[Statu
         for reason, message, at in world.alarms
         if reason != NodeReason.NO_NODE_LEFT
     ]
+    if world.isolation_fault:
+        message = f"{world.isolation_fault}."
+        alarms.append(StatusItem("isolation", now, "the installation", message, "/projects"))
     job_needs = _list_job_needs(world, outages, now)
     needing = {job.id for job, _ in job_needs}
     stopped_by = {
@@ -388,6 +393,11 @@ def _list_job_needs(
     """Return the jobs that need a person for their own sake, those that have stopped first."""
     out = {record.name for record, advice in world.nodes if advice.needs_action or record.automatic}
     blocked = {outage.job.id for outage in outages if not outage.is_over and outage.node in out}
+    blocked |= {
+        job.id
+        for job in world.jobs
+        if job.project in world.blocked_projects and job.state is JobState.PENDING
+    }
     retried = {job.parent for job in world.jobs}
     by_age = sorted(world.jobs, key=lambda job: job.created_at)
     resubmitted_at = {_identify_work(job): job.created_at for job in by_age}

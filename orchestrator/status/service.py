@@ -6,6 +6,7 @@ from dataclasses import dataclass
 
 from orchestrator.accounts.model import Permission
 from orchestrator.accounts.principal import ScopedService
+from orchestrator.accounts.service.project_users import ProjectUsers
 from orchestrator.clock import WallClock
 from orchestrator.jobs.model.entities import Job
 from orchestrator.jobs.model.states import AttemptState, JobState
@@ -41,7 +42,10 @@ class ClusterStatus:
 class StatusService(ScopedService):
     """Needs only the database, so it also answers while Ray does not."""
 
-    def __init__(self, store: SqlStore, nodes: NodeService, clock: WallClock) -> None:
+    def __init__(
+        self, store: SqlStore, nodes: NodeService, unix_users: ProjectUsers, clock: WallClock
+    ) -> None:
+        self._unix_users = unix_users
         self._store = store
         self._nodes = nodes
         self._clock = clock
@@ -61,6 +65,8 @@ class StatusService(ScopedService):
         ended, ended_counts = queries.list_ended(since)
         jobs = [*{job.id: job for job in (*active, *ended)}.values()]
         views = self._nodes.stored()
+        # Others learn of it from their waiting jobs, and need not learn how to get the token.
+        fault = self._unix_users.find_fault() if self.principal.is_admin else None
         world = StatusInput(
             since,
             nodes=[(view.record, view.advice) for view in views],
@@ -69,6 +75,8 @@ class StatusService(ScopedService):
             projects=[
                 one for one in self._store.projects.all().values() if self._may_view(one.name)
             ],
+            isolation_fault=fault,
+            blocked_projects=self._unix_users.find_blocked() if fault else (),
             jobs=jobs,
             incidents=queries.recent_incidents(since),
             warnings=queries.warnings([job.id for job in jobs if job.attempt]),

@@ -71,7 +71,7 @@ def allow_traversal(url: str) -> None:
     # obstacle in its error.
     for name in TRAVERSAL_BITS:
         make_storage_folder(home / name)
-    obstacle = _find_obstacle(home, "the storage", MOVE_STORAGE)
+    obstacle = _find_obstacle(home, "the storage", MOVE_STORAGE.format(home))
     if obstacle:
         raise PermissionError(obstacle)
     # Each one gets the mode of a closed folder, plus the bits that let other users through.
@@ -91,7 +91,9 @@ def _find_obstacle(folder: Path, content: str, remedy: str) -> str | None:
     return None
 
 
-def inspect_isolation(url: str) -> IsolationSupport:
+def inspect_isolation(
+    url: str, isolate_admins: bool = False, trust_submitters: bool = False
+) -> IsolationSupport:
     """Return what decides whether this installation can run jobs as separate Unix users.
 
     That needs root, and no closed folder above Python, KeepStep or the storage at ``url``. We check
@@ -100,10 +102,11 @@ def inspect_isolation(url: str) -> IsolationSupport:
     home = local_path(url)
     obstacles = {_find_obstacle(folder, "Python or KeepStep", MOVE_CODE) for folder in CODE_FOLDERS}
     if home is not None:
-        obstacles.add(_find_obstacle(home, "the storage", MOVE_STORAGE))
+        obstacles.add(_find_obstacle(home, "the storage", MOVE_STORAGE.format(home)))
     is_root = os.geteuid() == 0
     is_storage_remote = home is None
-    return IsolationSupport(is_root, is_storage_remote, tuple(sorted(filter(None, obstacles))))
+    found = tuple(sorted(filter(None, obstacles)))
+    return IsolationSupport(is_root, is_storage_remote, found, isolate_admins, trust_submitters)
 
 
 def share_by_name(url: str) -> None:

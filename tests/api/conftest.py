@@ -177,7 +177,9 @@ def cluster() -> NoCluster:
 
 
 @contextmanager
-def serving(folder: Path, upgraded: Path, cluster: Any, provider: OidcProvider | None = None) -> Iterator[Running]:
+def serving(
+    folder: Path, upgraded: Path, cluster: Any, provider: OidcProvider | None = None, trust_submitters: bool = True
+) -> Iterator[Running]:
     """Run a server with ``folder`` as its state folder."""
     shutil.copy(upgraded, folder)
     engine = open_engine(f"sqlite:///{folder / 'keepstep.db'}")
@@ -193,6 +195,7 @@ def serving(folder: Path, upgraded: Path, cluster: Any, provider: OidcProvider |
         take_lease(engine, "none"),
         keys,
         closed=[str(folder), "/proc"],
+        trust_submitters=trust_submitters,
     )
     app = create_app(control, TOKEN, provider=provider)
     if pages.ROUTERS is _DEFAULT_ROUTERS:  # some tests add a page

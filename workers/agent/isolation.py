@@ -49,8 +49,7 @@ class IsolationResult:
 
     ``problem``: why the job must not run here.
     ``warning``: what is not enforced.
-    ``is_transient``: the problem may be an outage or a fault of this node, so the job deserves
-    another attempt.
+    ``is_transient``: the problem may be an outage or a fault of this node. Else an admin must act.
     """
 
     problem: str | None = None
@@ -74,10 +73,7 @@ def isolate_process(spec: GroupSpec, mark: str | None = None) -> IsolationResult
         problem = f"the job's project runs as a Unix user, but {error}"
     except OSError as error:
         problem = f"cannot run as the Unix user {user.name}: {error}"
-        # A wrong setup shows at once, in the coordinator of a new job. Any other error may be an
-        # outage or a fault of this node, so the job deserves another attempt.
-        is_new_coordinator = mark is None and spec.first_generation <= 0
-        is_transient = not (is_new_coordinator and error.errno in SETUP_ERRNOS)
+        is_transient = error.errno not in SETUP_ERRNOS
         if os.geteuid() == 0:
             problem += (
                 ". Root must be able to write in the storage. "
@@ -237,7 +233,7 @@ def _check_rights(cache_of_root: Path, job_folder: Path | None) -> None:
     for folder in (cache_of_root, SHM, TMP, LINKS):
         _forbid_replacing_in(folder.parent)
     if job_folder:
-        _require_access(job_folder, MOVE_STORAGE)
+        _require_access(job_folder, MOVE_STORAGE.format(job_folder.parent.parent))
         _forbid_replacing_in(job_folder.parent)
 
 

@@ -105,7 +105,8 @@ class NodeSetup:
         self._launcher = launcher
         self.working_dir: Path | None = None  # once the first launcher has started
         self.problem = isolation.problem
-        self._problem_kind = _classify_problem(isolation)
+        self._problem_kind = FailureClass.INFRASTRUCTURE if self.problem else FailureClass.UNKNOWN
+        self.user_refused = bool(isolation.problem) and not isolation.is_transient
         self.input_changed = False  # ``problem`` is a ChangedInput
         self.storage_refused = False  # ``problem`` is a StorageRefused
 
@@ -212,15 +213,3 @@ class NodeSetup:
         """Return whether the working directory is usable. With an object store, it is local."""
         storage = self._context.storage
         return not storage.is_local or await storage.reading.passes()
-
-
-def _classify_problem(isolation: IsolationResult) -> FailureClass:
-    """Return who is to blame if the agent could not switch to the job's Unix user.
-
-    Return UNKNOWN if there was no problem.
-    """
-    if isolation.is_transient:
-        return FailureClass.INFRASTRUCTURE
-    if isolation.problem:
-        return FailureClass.USER  # the node may be fine for other projects
-    return FailureClass.UNKNOWN

@@ -146,6 +146,7 @@ def collect_status(
         preparing=parts.preparation.activity,
         input_changed=parts.setup.input_changed,
         storage_refused=parts.setup.storage_refused,
+        user_refused=parts.setup.user_refused,
     )
     return context.mask.message(status)
 

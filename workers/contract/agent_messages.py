@@ -277,6 +277,7 @@ class AgentStatus:
     preparing: str = ""
     input_changed: bool = False  # ``problem`` is that the job's data is not that of its first start
     storage_refused: bool = False  # ``problem`` is that the job may not create its folder
+    user_refused: bool = False  # ``problem`` is that an admin must let the job's Unix user run here
     storage: StorageStatus = StorageStatus()
     # An object store has not accepted the last files or logs of its ended ranks yet.
     retries_files: bool = False

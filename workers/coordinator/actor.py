@@ -20,11 +20,12 @@ from typing import Any
 from ray.exceptions import RayActorError, RayTaskError
 
 from keepstep.frameworks.registry import find_strategy
+from keepstep.protocol.reasons import Reason
 from keepstep.protocol.report import Source
 from workers.agent.isolation import isolate_process
 from workers.contract.agent_messages import LaunchOrder, OutputsResult
 from workers.contract.group_spec import Assignment, GroupSpec, check_schema
-from workers.contract.messages import GroupReport, Outcome
+from workers.contract.messages import GroupReport
 from workers.contract.orders import (
     AdoptActiveNodes,
     AgentOrder,
@@ -284,9 +285,10 @@ class Coordinator:
         self.clock.reach(state.at)
         # The attempt cannot run if this process could not be isolated as the job demands.
         if self._isolation.problem:
-            outcome = Outcome.LOST if self._isolation.is_transient else Outcome.FAILED
+            is_transient = self._isolation.is_transient
+            reason = Reason.CANNOT_START if is_transient else Reason.UNIX_USER_REFUSED
             self.core.group = refuse_start(
-                self.group, outcome, self._isolation.problem, self.clock.now()
+                self.group, reason, self._isolation.problem, self.clock.now()
             )
         await self.agents.lead(state.term, self.group)
 

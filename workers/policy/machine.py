@@ -111,9 +111,9 @@ def decide_group(group: Group, observation: GroupObservation, now: float) -> Gro
                 group = changed
 
 
-def refuse_start(group: Group, outcome: Outcome, problem: str, now: float) -> Group:
+def refuse_start(group: Group, reason: Reason, problem: str, now: float) -> Group:
     """End an attempt whose coordinator cannot run as the job demands."""
-    ending = Ending(outcome, Reason.CANNOT_START, problem, save=False)
+    ending = Ending(Outcome.LOST, reason, problem, save=False)
     return group if group.ending else group.enter(Stopping(now, ending))
 
 

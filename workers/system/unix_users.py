@@ -46,7 +46,9 @@ DEVICES = ("nvidia*", "kfd", "dri/renderD*", "infiniband/uverbs*", "infiniband/r
 # Modules are imported on first use, and ranks run this Python.
 CODE_FOLDERS = (Path(os.__file__).parent, Path(sys.prefix), Path(__file__).parent)
 MOVE_CODE = "install Python and KeepStep where all users can read them, such as /opt/keepstep"
-MOVE_STORAGE = "move the storage to a folder such as /srv/keepstep, and set KEEPSTEP_STORAGE to it"
+MOVE_STORAGE = (
+    "run `keepstep down`, `mv {} /srv/keepstep`, and `keepstep up --storage /srv/keepstep`"
+)
 TURN_ON_TLS = (
     "start `keepstep head`, `keepstep worker` and the server with RAY_USE_TLS=1, "
     "and without RAY_TLS_* variables"

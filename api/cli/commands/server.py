@@ -10,6 +10,7 @@ import signal
 import sys
 import threading
 import time
+from collections.abc import Callable
 from contextlib import nullcontext, suppress
 from dataclasses import asdict
 from pathlib import Path
@@ -139,6 +140,7 @@ def _install_service(
 
     say = (lambda _: None) if as_json else show.print_remark
     running = services.install_server_service(settings, nodes, gpus_per_node, say)
+    _warn_of_isolation(settings, say)
     invitation = services.fetch_invitation(running) if settings.cluster_host else None
     if as_json:
         show.print_json(
@@ -190,6 +192,7 @@ def _serve(
         obstacle = explain_join_obstacle(settings)
         if obstacle:
             say(obstacle)
+        _warn_of_isolation(settings, say)
 
     say = (lambda _: None) if as_json else show.print_remark
     say("starting ...")
@@ -219,6 +222,18 @@ def _serve(
     # The service of `keepstep up` exits with an error unless `keepstep down` has stopped it,
     # because only that command may end the service for good.
     os._exit(choose_exit_code(notify_systemd is not None, stopped_by))
+
+
+def _warn_of_isolation(settings: ServerSettings, say: Callable[[str], None]) -> None:
+    from orchestrator.accounts.rules import find_isolation_fault
+    from orchestrator.maintenance import read_accounts
+    from orchestrator.storage.access import inspect_isolation
+
+    support = inspect_isolation(
+        settings.storage, settings.isolate_admins, settings.trust_submitters
+    )
+    if fault := find_isolation_fault(*read_accounts(settings), support):
+        say(f"warning: {fault}")
 
 
 def _print_server_address(

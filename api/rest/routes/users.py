@@ -122,7 +122,9 @@ def add_user(
     request: Request,
     asked: UserRequest,
 ) -> schemas.NewUser:
-    """The answer has the user's first token. Returns 409 if the name is taken."""
+    """The answer has the user's first token. Returns 409 if the name is taken, or if the user's
+    jobs could read the admin's token.
+    """
     require_token(request)
     user, token, secret = use_cases.users.add(
         asked.name, UserRole(asked.role), asked.projects, asked.days
@@ -140,7 +142,7 @@ def add_user(
 @router.post(
     "/users/{name}",
     summary="Change a user",
-    responses=error_responses(404, 413),
+    responses=error_responses(404, 409, 413),
 )
 def change_user(
     use_cases: InjectedUseCases,

@@ -9,14 +9,24 @@ import functools
 import os
 import pwd
 import time
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
 
 from orchestrator.accounts.model import FIRST_ADMIN, Project, UserRecord, UserRole
 from orchestrator.accounts.principal import SERVER
-from orchestrator.accounts.rules import forbids_root, shared_projects
+from orchestrator.accounts.rules import (
+    IsolationSupport,
+    explain_blocked,
+    explain_exposure,
+    find_blocked_projects,
+    find_exposed_users,
+    find_isolation_fault,
+    forbids_root,
+    shared_projects,
+)
 from orchestrator.accounts.store import SqlProjects
-from orchestrator.errors import Unavailable
+from orchestrator.errors import RefusedError, Unavailable
 from orchestrator.jobs.model.entities import Job
 from orchestrator.jobs.model.states import JobState
 from orchestrator.jobs.rules.lifecycle.group_spec import StorageLayout
@@ -24,9 +34,11 @@ from orchestrator.jobs.store.sql_store import SqlStore
 from orchestrator.storage.access import allow_traversal, inspect_isolation, share_by_name
 from workers.contract.group_spec import GroupSpec, UnixUser
 from workers.storage.folders import local_path
+from workers.system.background import BoundedExecutor
 from workers.system.unix_users import FileUser
 
 CACHE_S = 5  # listing a job's files asks once for each folder
+INSPECT_S = 1.0
 
 
 def find_file_user(project: Project) -> FileUser | None:
@@ -73,24 +85,65 @@ class JobUsers:
         return find_file_user(project)
 
 
-NO_ROOT_JOBS = "No job runs as root while `keepstep user list` shows a user who is no admin"
-
-
 class ProjectUsers:
     """Chooses the Unix user of each project's jobs.
 
     ``uids``: the range for new projects. ``isolate_admins``: every project gets one with its first
-    job. Every method can raise Unavailable.
+    job. ``trust_submitters``: jobs need not be kept apart. Every method can raise Unavailable.
     """
 
     def __init__(
-        self, store: SqlStore, layout: StorageLayout, uids: range, isolate_admins: bool = False
+        self,
+        store: SqlStore,
+        layout: StorageLayout,
+        uids: range,
+        isolate_admins: bool = False,
+        trust_submitters: bool = False,
     ) -> None:
         self._store = store
         self._layout = layout
         self._storage = layout.jobs.rpartition("/")[0]
         self._uids = uids
         self._isolate_admins = isolate_admins
+        self._inspections = BoundedExecutor(4)
+        self._support = IsolationSupport(
+            os.geteuid() == 0, isolate_admins=isolate_admins, trust_submitters=trust_submitters
+        )
+
+    def inspect(self) -> IsolationSupport:
+        """Return what the installation offers. While its storage fails, the last result stands."""
+        settings = (self._storage, self._isolate_admins, self._support.trust_submitters)
+        with suppress(OSError):
+            self._support = self._inspections.wait(inspect_isolation, *settings, limit_s=INSPECT_S)
+        return self._support
+
+    def find_blocked(self) -> dict[str, str]:
+        """Return by project why its jobs must wait, with the remedy."""
+        support = self.inspect()
+        projects = self._store.projects.all().values()
+        blocked = find_blocked_projects(projects, self._store.accounts.users(), support)
+        return {project.name: explain_blocked([project], support) for project in blocked}
+
+    def find_fault(self) -> str | None:
+        """Return what an admin must fix so that jobs run, and are kept apart."""
+        projects = list(self._store.projects.all().values())
+        return find_isolation_fault(projects, self._store.accounts.users(), self.inspect())
+
+    def refuse_exposure(
+        self, users: Sequence[UserRecord] = (), projects: Sequence[Project] = ()
+    ) -> None:
+        """Refuse to save users or projects through which one more user could become an admin.
+
+        Raises RefusedError ``cannot_isolate``.
+        """
+        support = self.inspect()
+        old_projects = self._store.projects.all()
+        old_users = self._store.accounts.users()
+        new_projects = old_projects | {project.name: project for project in projects}
+        exposed = find_exposed_users(new_projects.values(), users or old_users, support)
+        exposed -= find_exposed_users(old_projects.values(), old_users, support)
+        if exposed:
+            raise RefusedError("cannot_isolate", explain_exposure(exposed))
 
     def assign_uids(self) -> None:
         """Give a uid to each project whose members need one, as far as the range lasts."""
@@ -117,9 +170,7 @@ class ProjectUsers:
             if not forbids_root(users):
                 return None
             # A uid is for good. Without one, the admin can still go back by removing the users.
-            support = inspect_isolation(self._storage)
-            if support.switches_users and support.obstacles:
-                refusal = f"{support.obstacles[0]}. {NO_ROOT_JOBS}"
+            if refusal := self.find_blocked().get(project.name):
                 return UnixUser("", gets_folder, refusal=refusal)
         if uid is None:
             uid = self._store.projects.assign_uid(project.name, self._uids)

@@ -18,7 +18,7 @@ from orchestrator.jobs.model.states import JobState
 from orchestrator.jobs.rules.lifecycle.group_spec import StorageLayout
 from orchestrator.jobs.rules.submission import change_defaults, check_defaults
 from orchestrator.jobs.store.sql_store import SqlStore
-from orchestrator.storage.access import allow_traversal, inspect_isolation
+from orchestrator.storage.access import allow_traversal
 
 # Together with a job's own secrets, they must fit into the message that starts a rank.
 MAX_SEALED_BYTES = 32 * 1024
@@ -164,6 +164,7 @@ class ProjectService(ScopedService):
             raise RefusedError("limit_below_quota", text, "limit")
         if changes.get("unix_user"):
             self._prepare_unix_user(project)
+        self._unix_users.refuse_exposure(projects=[project])
         self._store.projects.save(project, changes)
         # If users other than admins may run jobs in a new project, it needs a uid of its own.
         self._unix_users.assign_uids()
@@ -204,14 +205,12 @@ class ProjectService(ScopedService):
         """
         self._unix_users.assign_uids()
         projects = list(self._store.projects.all().values())
-        return ". ".join(isolation_gaps(projects, [user], inspect_isolation(self._storage)))
+        return ". ".join(isolation_gaps(projects, [user], self._unix_users.inspect()))
 
     def isolation_gaps(self) -> list[str]:
         """Return one sentence for each way in which jobs are not kept apart."""
         projects = list(self._store.projects.all().values())
-        gaps = isolation_gaps(
-            projects, self._store.accounts.users(), inspect_isolation(self._storage)
-        )
+        gaps = isolation_gaps(projects, self._store.accounts.users(), self._unix_users.inspect())
         jobs = self._store.projects.jobs_without_memory_limit()
         if jobs:
             gaps.append(

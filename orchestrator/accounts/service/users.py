@@ -3,7 +3,7 @@
 import hashlib
 import re
 import secrets
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 
@@ -29,10 +29,17 @@ MAX_TOKENS_PER_USER = 100
 class UserService(ScopedService):
     """Manages users and their tokens. Routes have checked that only admins manage users.
 
-    Every method raises Unavailable if the database does not respond.
+    ``refuse_exposure``: see ``ProjectUsers``. Every method raises Unavailable if the database does
+    not respond.
     """
 
-    def __init__(self, store: SqlAccounts, clock: WallClock) -> None:
+    def __init__(
+        self,
+        store: SqlAccounts,
+        clock: WallClock,
+        refuse_exposure: Callable[[Sequence[UserRecord]], None],
+    ) -> None:
+        self._refuse_exposure = refuse_exposure
         self._store = store
         self._clock = clock
 
@@ -85,7 +92,7 @@ class UserService(ScopedService):
     ) -> tuple[UserRecord, TokenRecord, str]:
         """Add a user, and return them with their first token and its secret.
 
-        Raises RefusedError ``user_exists``.
+        Raises RefusedError ``user_exists``, ``cannot_isolate``.
         """
         user = UserRecord(
             name, role, tuple(sorted(set(projects))) or (DEFAULT_PROJECT,), self._clock.now()
@@ -95,6 +102,7 @@ class UserService(ScopedService):
         self._audit(user)
         if name in (FIRST_ADMIN, KEEPSTEP):
             raise RefusedError("user_exists", f"{name} is reserved; choose another name", "name")
+        self._refuse_exposure([user])
         if not self._store.add_user(user, token, _hash_secret(secret)):
             raise RefusedError(
                 "user_exists",
@@ -108,7 +116,7 @@ class UserService(ScopedService):
     ) -> UserRecord:
         """Change a user's role, or replace their projects.
 
-        Raises NotFoundError ``user_not_found``.
+        Raises NotFoundError ``user_not_found``, RefusedError ``cannot_isolate``.
         """
         old_user = self._require_user(name)
         user = replace(
@@ -116,8 +124,9 @@ class UserService(ScopedService):
             role=role or old_user.role,
             projects=tuple(sorted(set(projects))) if projects else old_user.projects,
         )
-        self._store.save_user(user)
         self._audit(user)
+        self._refuse_exposure([user])
+        self._store.save_user(user)
         return user
 
     def remove(self, name: str) -> None:

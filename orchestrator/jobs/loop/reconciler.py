@@ -287,6 +287,7 @@ class Reconciler:
         node_pass: NodePass | None = None,
         config: SchedulerConfig | None = None,
         with_user: UserAssigner = lambda spec: spec,
+        find_blocked: Callable[[], dict[str, str]] = dict,
         cost_pass: CostPass | None = None,
     ) -> None:
         """Assemble the loop. It runs only after ``start``.
@@ -295,6 +296,7 @@ class Reconciler:
         - ``submit`` runs an action in a thread. By default, our own thread pool does that.
         - ``ranks_may_outlive_ray``: ranks may keep running after their node has lost Ray.
         - ``with_user`` adds the job's Unix user to a spec.
+        - ``find_blocked`` returns by project why its jobs cannot run as their Unix user.
         - ``node_pass`` and ``cost_pass`` are parts of a pass. None skips one.
         """
         self._store = store
@@ -313,6 +315,7 @@ class Reconciler:
             layout.folder_of,
             ranks_may_outlive_ray=ranks_may_outlive_ray,
             monotonic=monotonic,
+            find_blocked=find_blocked,
         )
         self._executor = ActionExecutor(
             groups, lease.require, submit or self._pool.submit, wake, secrets, settle, with_user

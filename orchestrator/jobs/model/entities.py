@@ -357,6 +357,8 @@ class ClusterView:
     removal_problems: dict[tuple[str, int], str] = field(default_factory=dict)
     # Waiting job -> why its secrets cannot be decrypted, with the remedy.
     secret_problems: dict[str, str] = field(default_factory=dict)
+    # Project -> why its jobs cannot run as their Unix user, with the remedy.
+    blocked_projects: dict[str, str] = field(default_factory=dict)
     # Groups that exist although their attempt has ENDED or is unknown.
     orphaned_groups: frozenset[tuple[str, int]] = frozenset()
     # Ids of nodes whose health check new jobs wait for.

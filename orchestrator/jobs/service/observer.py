@@ -119,7 +119,7 @@ class ClusterObserver:
     """Observes the jobs, groups and nodes that a plan needs.
 
     ``ranks_may_outlive_ray``: ranks may keep running after their Ray cluster ended or their node
-    lost the connection to it.
+    lost the connection to it. ``find_blocked``: see ``ProjectUsers``.
     """
 
     def __init__(
@@ -134,7 +134,9 @@ class ClusterObserver:
         *,
         ranks_may_outlive_ray: bool = False,
         monotonic: Callable[[], float] = time.monotonic,
+        find_blocked: Callable[[], dict[str, str]] = dict,
     ) -> None:
+        self._find_blocked = find_blocked
         self._ranks_may_outlive_ray = ranks_may_outlive_ray
         self._stopwatch = GroupStopwatch(monotonic)
         self._store = store
@@ -187,9 +189,8 @@ class ClusterObserver:
         if jobs:  # an idle server need not read the projects
             config = replace(config, projects=self._store.projects.all())
         # A waiting job must not start if this server cannot decrypt its secrets.
-        locked = self._secrets.find_locked_jobs(
-            [job for job in jobs if job.state is JobState.PENDING], config.projects
-        )
+        pending = [job for job in jobs if job.state is JobState.PENDING]
+        locked = self._secrets.find_locked_jobs(pending, config.projects)
         return ClusterView(
             tuple(jobs),
             attempts,
@@ -198,6 +199,8 @@ class ClusterObserver:
             removed_groups=removed,
             removal_problems=problems or {},
             secret_problems=locked,
+            # A dry run has no fence, and brings a job of its own.
+            blocked_projects=self._find_blocked() if pending or fence is None else {},
             orphaned_groups=orphaned_groups,
             scheduler_config=config,
             # The jobs that these jobs name in ``after``, and so wait for.

@@ -97,7 +97,9 @@ def decide_queue(cluster: ClusterView, waiting: Sequence[Job], now: float) -> Qu
             continue
         if job.id in without_turn:
             answers[job.id] = without_turn[job.id]
-        elif problem := cluster.secret_problems.get(job.id):
+        elif problem := cluster.blocked_projects.get(job.project) or cluster.secret_problems.get(
+            job.id
+        ):
             answers[job.id] = WaitExplanation(Reason.NEEDS_ACTION, problem)
         else:
             queue.append(job)

@@ -16,6 +16,7 @@ from api.joining import join_client
 from keepstep.cli.main import app
 from keepstep.client.discovery import ServerRecord
 from orchestrator.accounts.model import Project, UserRole
+from orchestrator.accounts.rules import IsolationSupport
 from orchestrator.accounts.service.users import UserService
 from orchestrator.cluster.processes.ray_node import MachineOptions
 from orchestrator.database.engine import open_engine
@@ -142,7 +143,7 @@ def test_the_exit_code_shows_the_result(settings: ServerSettings) -> None:
 
 def test_jobs_that_are_not_kept_apart_are_a_problem_once_a_user_is_no_admin(settings: ServerSettings) -> None:
     store = SqlStore(engine := open_engine(settings.database_url))
-    users = UserService(store.accounts, SteadyClock())
+    users = UserService(store.accounts, SteadyClock(), lambda _: None)
     users.add("ada", UserRole.ADMIN, (), 1)
     assert problems(settings) == {}
     users.add("vic", UserRole.VIEWER, (), 1)
@@ -152,6 +153,7 @@ def test_jobs_that_are_not_kept_apart_are_a_problem_once_a_user_is_no_admin(sett
 
 def test_unix_users_need_a_cluster_with_tls(settings: ServerSettings, taken_port: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("orchestrator.maintenance.read_accounts", lambda _: ([Project("vision", unix_user="bin")], []))
+    monkeypatch.setattr("api.cli.doctor.inspect_isolation", lambda *_: IsolationSupport(switches_users=True))
     monkeypatch.setattr("orchestrator.cluster.tls.lacks_tls", lambda _: True)
     assert (
         "does not use TLS"

@@ -47,7 +47,7 @@ def retry_job(server: Running, job_id: str, changes: dict[str, str]) -> GroupSpe
 
 def pretend_root(monkeypatch: pytest.MonkeyPatch, *obstacles: str) -> None:
     monkeypatch.setattr("os.geteuid", lambda: 0)
-    monkeypatch.setattr(project_users, "inspect_isolation", lambda _: IsolationSupport(True, obstacles=obstacles))
+    monkeypatch.setattr(project_users, "inspect_isolation", lambda *_: IsolationSupport(True, obstacles=obstacles))
 
 
 def test_jobs_may_run_as_root_while_all_users_are_admins(team: Team) -> None:
@@ -68,7 +68,7 @@ def test_an_admins_job_is_refused_with_the_remedy_until_the_others_are_removed(t
     team.add("vic", "viewer")
     job = store_job(team.server)
     pretend_root(monkeypatch, "the storage is closed; move it")
-    assert choose_user(team.server, job).refusal == f"the storage is closed; move it. {project_users.NO_ROOT_JOBS}"
+    assert choose_user(team.server, job).refusal.endswith("the storage is closed; move it")
     team.server.http.delete("/api/v1/users/vic").raise_for_status()
     assert choose_user(team.server, job) is None
 

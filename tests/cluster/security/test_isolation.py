@@ -10,6 +10,7 @@ import tempfile
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from typing import Any
 
 import psutil
 import pytest
@@ -232,21 +233,29 @@ def test_a_fork_bomb_stops_at_its_limit_and_the_job_says_so(site: Server, ending
 def test_a_job_never_runs_as_another_user_than_its_projects(site: Server) -> None:
     site.post("/projects/typo", {"unix_user": "no-such-user"}).raise_for_status()
     job = site.submit({"train.py": "open('ran', 'w')"}, project="typo", framework="plain", checkpoint={}, resources={"nodes": 1})
-    ended = job.wait()
-    assert (ended["state"], ended["attempt"], "there is no user no-such-user" in ended["message"]) == ("FAILED", 1, True), ended["message"]
+    assert "there is no user no-such-user" in wait_until_it_needs_action(job)["message"]
     assert not os.path.exists(job.home / "work")
+    site.post("/projects/typo", {"unix_user": "bin"}).raise_for_status()
+    assert job.wait()["state"] == "SUCCEEDED"
 
 
-def test_a_job_fails_with_the_remedy_if_its_user_cannot_reach_the_default_folders(server: Server, pytestconfig: pytest.Config) -> None:
+def wait_until_it_needs_action(job: Job) -> Any:
+    return wait_for("the job waits for an admin", lambda: (found := job.get())["reason"] == "NeedsAction" and found)
+
+
+def test_a_job_waits_with_the_remedy_if_its_user_cannot_reach_the_default_folders(server: Server, pytestconfig: pytest.Config) -> None:
     if pytestconfig.getoption("--unix-users"):
         pytest.skip("needs the default storage")
     server.add_submitter("locked-out", "closed")
     job = server.submit({"train.py": ""}, project="closed", **SMALL_JOB)
-    ended = job.wait()
+    waiting = wait_until_it_needs_action(job)
+    server.post(f"/jobs/{job.id}/cancel").raise_for_status()
     server.http.delete("/api/v1/users/locked-out").raise_for_status()
-    assert (ended["state"], ended["attempt"], "that user cannot read" in ended["message"]) == ("FAILED", 1, True), ended["message"]
-    assert not job.items("incidents")
-    assert_nothing_left(job)
+    assert (waiting["state"], waiting["attempt"], "other users cannot enter" in waiting["message"]) == ("PENDING", 0, True), waiting[
+        "message"
+    ]
+    wait_for("the job is deleted", lambda: server.http.delete(f"/api/v1/jobs/{job.id}").is_success)
+    server.http.delete("/api/v1/projects/closed").raise_for_status()
 
 
 def test_a_job_with_a_unix_user_gets_its_commit_and_the_secrets_of_its_project(site: Server, tmp_path: Path) -> None:

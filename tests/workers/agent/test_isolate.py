@@ -146,7 +146,7 @@ def test_an_outage_of_the_storage_is_not_the_jobs_error(public_tmp: Path, mark: 
     assert (found["uid"], found["is_transient"]) == (NOBODY, True)
 
 
-def test_a_storage_that_refuses_root_ends_a_new_job(public_tmp: Path) -> None:
+def test_a_storage_that_refuses_root_needs_an_admin(public_tmp: Path) -> None:
     found = run_isolate(public_tmp, storage="/sys/job")
     assert "Root must be able to write" in found["problem"]
     assert not found["is_transient"]

@@ -93,9 +93,9 @@ def judge_start_problem(
         kind = FailureClass.USER
     else:
         kind = FailureClass.INFRASTRUCTURE
-    if status.preparing:
-        # This cause does not count against the node. Otherwise an outage of a package index would
-        # cordon healthy nodes.
+    if status.preparing or status.user_refused:
+        # This cause does not count against the node. Otherwise an outage of a package index, or
+        # one project's missing account, would cordon healthy nodes.
         cause = FailureCause.CANNOT_PREPARE
         what = "prepare the job"
     else:
@@ -312,14 +312,9 @@ def handle_unready_nodes(
         # Name the node in the incident, so that the next attempt avoids it.
         if group.recovery is not None and blamed_node is not None:
             group = amend_incident(group, blamed_node=blamed_node)
-        return lose_with_incident(
-            group,
-            now,
-            verdict,
-            blamed_node,
-            Reason.CANNOT_START,
-            verdict.evidence,
-        )
+        is_refused = any(agent.status and agent.status.user_refused for agent in unready)
+        reason = Reason.UNIX_USER_REFUSED if is_refused else Reason.CANNOT_START
+        return lose_with_incident(group, now, verdict, blamed_node, reason, verdict.evidence)
     # The code is at fault, so the job fails.
     if group.recovery is not None:
         incident = replace(

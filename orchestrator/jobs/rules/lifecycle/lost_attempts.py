@@ -40,6 +40,7 @@ from workers.policy.recovery.budget import BUDGET_BY_CLASS, count_spent, trim_fa
 
 CAUSE_OF_LOSS = {
     Reason.CANNOT_START: FailureCause.CANNOT_START,
+    Reason.UNIX_USER_REFUSED: FailureCause.CANNOT_START,
     Reason.STORAGE_UNAVAILABLE: FailureCause.STORAGE_UNAVAILABLE,
     Reason.INTERNAL_ERROR: FailureCause.INTERNAL_ERROR,
 }
@@ -56,9 +57,9 @@ def lose_attempt(
     Record the incident and charge the restart budget, then remove the group. ``reported``: the
     coordinator has reported the incident, so it is recorded and charged already.
     """
-    # A storage outage is one incident and costs no budget, however many attempts it ends.
-    is_storage = reason is Reason.STORAGE_UNAVAILABLE
-    continues_outage = is_storage and decision.job.open_incidents
+    # An outage is one incident and costs no budget, however many attempts it ends.
+    is_outage = reason in (Reason.STORAGE_UNAVAILABLE, Reason.UNIX_USER_REFUSED)
+    continues_outage = is_outage and decision.job.open_incidents
     if not reported and not continues_outage:
         incident = _build_incident(decision, reason, message, at)
         decision.record(incidents=(incident,))
@@ -70,7 +71,7 @@ def lose_attempt(
             signature=incident.cause,
             step=decision.job.best_step,
         )
-        if not is_storage:
+        if not is_outage:
             decision.update_job(
                 failures=trim_failures((*decision.job.failures, failure), decision.job.spec.restart)
             )
@@ -128,11 +129,11 @@ def relaunch_job(decision: JobDecision) -> None:
     job = decision.job
     attempt = decision.attempt
     pause_s = relaunch_delay_s(job, attempt, decision.now)
+    needs_admin = attempt.reason == Reason.UNIX_USER_REFUSED
+    reason = Reason.NEEDS_ACTION if needs_admin else Reason.RECOVERING
     if not pause_s:
-        decision.set_job_state(
-            JobState.PENDING, Reason.RECOVERING, f"waiting for nodes: {attempt.message}"
-        )
-    elif job.spec.trial is not None:
+        decision.set_job_state(JobState.PENDING, reason, f"waiting for nodes: {attempt.message}")
+    elif job.spec.trial is not None and not needs_admin:
         text = (
             f"{attempt.message}; a trial does not wait for a repair{unsaved_remark(job, attempt)}"
         )
@@ -148,11 +149,11 @@ def relaunch_job(decision: JobDecision) -> None:
         )
         decision.set_job_state(
             JobState.PENDING,
-            Reason.RECOVERING,
+            reason,
             text,
             scheduling=replace(job.scheduling, retry_at=retry_at),
         )
-        decision.add_event(Reason.RECOVERING, text)
+        decision.add_event(reason, text)
         decision.decide_again_at(retry_at)
 
 

@@ -59,6 +59,7 @@ OUTCOME_REASONS = frozenset(
         Reason.PREEMPTED,
         Reason.CANCELLED,
         Reason.STORAGE_UNAVAILABLE,
+        Reason.UNIX_USER_REFUSED,
         Reason.WAITING_FOR_NODES,
         Reason.USER_ERROR,
         Reason.INTERNAL_ERROR,

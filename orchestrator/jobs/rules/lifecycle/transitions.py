@@ -433,6 +433,7 @@ def _set_next_state(decision: JobDecision) -> None:
     job = decision.job
     attempt = decision.attempt
     is_ended_by_server = job.state is JobState.CANCELLING or job.stop_cause is StopCause.RUN_TIMEOUT
+    awaits_first_start = attempt.reason == Reason.UNIX_USER_REFUSED and job.started_at is None
     if attempt.outcome is Outcome.SUCCEEDED:
         decision.set_job_state(
             JobState.SUCCEEDED, Reason.COMPLETED, attempt.message, ended_at=attempt.ended_at
@@ -442,7 +443,7 @@ def _set_next_state(decision: JobDecision) -> None:
     elif attempt.outcome is Outcome.FAILED:
         text = attempt.message + unsaved_remark(job, attempt)
         decision.set_job_state(JobState.FAILED, attempt.reason, text, ended_at=attempt.ended_at)
-    elif not job.spec.restart.enabled:
+    elif not job.spec.restart.enabled and not awaits_first_start:
         cause = attempt.message or "the ranks had to stop"
         decision.set_job_state(
             JobState.FAILED,

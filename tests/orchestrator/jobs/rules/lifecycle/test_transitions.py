@@ -201,6 +201,13 @@ def test_a_job_without_progress_waits_longer_each_time(stalled: int, reason: str
     assert decide(trial, lost, ABSENT, removed=True).job.state is (S.FAILED if pause_s else S.PENDING)
 
 
+@pytest.mark.parametrize("fields", [{}, {"trial": {"steps": 5}}, {"restart": {"enabled": False}}])
+def test_a_job_whose_unix_user_is_refused_waits_for_an_admin_and_tries_again(fields: dict[str, Any]) -> None:
+    lost = attempt(A.REMOVING, **LOST | {"reason": "UnixUserRefused"})
+    after = decide(job(S.RECOVERING, stalled=4, spec=spec(**fields), started_at=None), lost, ABSENT, removed=True).job
+    assert (after.state, after.reason, after.scheduling.retry_at) == (S.PENDING, "NeedsAction", NOW + 5)
+
+
 @pytest.mark.parametrize(("left_s", "goes_on"), [(1, True), (900, True), (0, False), (3600, False)])
 def test_a_pause_ends_in_time_or_if_the_clock_jumps_back(left_s: float, goes_on: bool) -> None:
     before = job(scheduling=replace(job().scheduling, retry_at=NOW + left_s))
