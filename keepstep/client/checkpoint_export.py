@@ -40,7 +40,7 @@ class ExportResult(TypedDict):
 
 
 def export_download(
-    download: Callable[[Path], Path], output: Path, options: ExportOptions
+    download: Callable[[Path], Path], output: Path | str, options: ExportOptions
 ) -> ExportResult:
     """Download a checkpoint next to ``output``, export from it, and delete it.
 
@@ -53,7 +53,7 @@ def export_download(
         return export_file(download(scratch), output, options)
 
 
-def export_file(checkpoint: Path, output: Path, options: ExportOptions) -> ExportResult:
+def export_file(checkpoint: Path, output: Path | str, options: ExportOptions) -> ExportResult:
     """Export from a tar or a folder. Raises BadInput, OSError."""
     with _as_bad_input(), warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always", CheckpointWarning)

@@ -23,6 +23,7 @@ from keepstep.client.execs import ExecHandle
 from keepstep.client.resources import PAGE, AccountClient, NodeClient, TargetClient
 from keepstep.client.submission.sweeps import RankedJob, read_score, sort_by_score
 from keepstep.client.transport import StreamEvent
+from keepstep.system.output_paths import choose_output_file
 
 if TYPE_CHECKING:
     from keepstep.client.checkpoint_export import ExportResult
@@ -639,9 +640,8 @@ class Client(NodeClient, AccountClient, TargetClient):
         if step == "latest":
             step = self._server.get(_job_path(job, "checkpoints", step))["step"]
         default_name = f"{job.replace('/', '_')}-step-{step}.tar"
-        file = Path(target or default_name)
-        if target and file.is_dir():
-            file /= default_name
+        file = choose_output_file(target or "", default_name)
+        file.parent.mkdir(parents=True, exist_ok=True)
         partial_file = file.with_name(f".{file.name}.part")
         # In a shared folder, a job could guess this name and plant a link to one of our files. So
         # remove whatever is there, and create the file exclusively.
@@ -684,9 +684,7 @@ class Client(NodeClient, AccountClient, TargetClient):
         newest = self.checkpoints(job)[:1] if step == "latest" else []
         download = partial(self.download_checkpoint, job, step)
         try:
-            result = export_download(
-                download, Path(target), ExportOptions(part, format, stage, rank)
-            )
+            result = export_download(download, target, ExportOptions(part, format, stage, rank))
         except ServerDown as error:
             # The server breaks a download off at a damaged file, which looks like an outage.
             text = (

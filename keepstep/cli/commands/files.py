@@ -170,7 +170,7 @@ def checkpoints(
         return
     verb, job, step = _parse_arguments(words)
     if verb == "download":
-        _download(client, job, step, None if output is None else Path(output), as_json)
+        _download(client, job, step, output, as_json)
         return
     requests_by_verb = {
         "verify": client.verify_checkpoint,
@@ -246,7 +246,7 @@ def _describe_condition(checkpoint: Checkpoint) -> str:
 
 
 def _download(
-    client: Client, job: str, step: CheckpointStep, output: Path | None, as_json: bool
+    client: Client, job: str, step: CheckpointStep, output: str | None, as_json: bool
 ) -> None:
     """Download a checkpoint as a tar file. An ``output`` of "-" means stdout."""
     if step == "latest":
@@ -256,7 +256,7 @@ def _download(
                 f"step {newest_first[0]['step']} is ruined by NaN or rolled back, "
                 "so `latest` skips it. To get it anyway, name its step"
             )
-    if output == Path("-"):
+    if output == "-":
         client.read_checkpoint(job, step, sys.stdout.buffer)
         return
     file = client.download_checkpoint(job, step, output)
@@ -287,20 +287,16 @@ def _export(
             "where PATH is a file or a folder"
         )
     source = words[0]
-    target = Path(output)
-    # A slash at the end asks for a folder, but ``Path`` drops it. So create the folder now.
-    if output.endswith("/"):
-        target.mkdir(parents=True, exist_ok=True)
     # The source is a local checkpoint or a job. A text in the form of a job's id always means the
     # job, because a job could plant a folder with its own id in a shared place such as /tmp.
     is_job = len(words) > 1 or re.fullmatch(JOB, source)
     if not is_job and (source.endswith(".tar") or os.path.isfile(os.path.join(source, MANIFEST))):
-        result = export_file(Path(source), target, ExportOptions(part, format, stage, rank))
+        result = export_file(Path(source), output, ExportOptions(part, format, stage, rank))
     else:
         client = connect(state_dir)
         step = parse_step(source, words[1]) if len(words) > 1 else None
         result = client.export_checkpoint(
-            source, target, step, part=part, format=format, stage=stage, rank=rank
+            source, output, step, part=part, format=format, stage=stage, rank=rank
         )
     if as_json:
         show.print_json(result)

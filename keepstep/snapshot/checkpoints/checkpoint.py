@@ -41,6 +41,7 @@ from keepstep.state.tree import (
     safetensors_type,
 )
 from keepstep.system.compat import HAS_DIR_FD
+from keepstep.system.output_paths import choose_output_file
 
 if TYPE_CHECKING:
     import torch
@@ -142,11 +143,11 @@ class Checkpoint:
     ) -> Path:
         """Write a part, and return the new file or folder.
 
-        "safetensors" writes the file ``path``, or PART.safetensors in it if it is a folder. "dcp"
-        writes a folder for ``torch.distributed.checkpoint``, and needs PyTorch. "peft" writes a
-        folder with the LoRA adapter, for ``from_pretrained``.
+        "safetensors" writes the file ``path``, or PART.safetensors in it if it is a folder or ends
+        with a slash. "dcp" writes a folder for ``torch.distributed.checkpoint``, and needs PyTorch.
+        "peft" writes a folder with the LoRA adapter, for ``from_pretrained``.
         """
-        target = resolve_export_path(Path(path), part, format)
+        target = resolve_export_path(path, part, format)
         tree: Any = self._join_part_as_dict(part)
         if format == "peft":
             # Each rank saves the adapter's name and config with its rank-local state. Take those of
@@ -223,17 +224,18 @@ VALUES = "keepstep:values"
 _TORCH_TYPES = {code: name for name, code in SAFETENSORS_TYPES.items()}
 
 
-def resolve_export_path(path: Path, part: str, format: str) -> Path:
-    """Return the file or folder that an export to ``path`` creates.
+def resolve_export_path(output: str | os.PathLike[str], part: str, format: str) -> Path:
+    """Return the file or folder that an export to ``output`` creates.
 
-    safetensors writes one file. If ``path`` is a folder, that file is named after ``part``, the
+    safetensors writes one file. If ``output`` is a folder, that file is named after ``part``, the
     object to export, such as "model". The other formats write a folder. Raises StateError if the
     export cannot work.
     """
     if format not in WRITERS:
         raise StateError(f"format: must be {' or '.join(WRITERS)}, not {format!r}")
     if format == "safetensors":
-        return path / f"{part}.safetensors" if path.is_dir() else path
+        return choose_output_file(output, f"{part}.safetensors")
+    path = Path(output)
     if format == "dcp" and find_spec("torch") is None:
         raise StateError(
             "format: dcp needs PyTorch on this machine. "

@@ -41,6 +41,12 @@ def stored(job_and_checkpoints: Stored) -> Stored:  # noqa: F811
     return job_and_checkpoints
 
 
+def test_the_client_takes_a_slash_at_the_end_for_a_folder(stored: Stored, tmp_path: Path) -> None:
+    name, _ = stored
+    assert Client().export_checkpoint(name, f"{tmp_path}/model/", part="w")["path"] == f"{tmp_path}/model/w.safetensors"
+    assert Client().download_checkpoint(name, 20, f"{tmp_path}/tars/").parent == tmp_path / "tars"
+
+
 def test_export_takes_the_newest_intact_checkpoint(stored: Stored, tmp_path: Path) -> None:
     name, records = stored
     done = CliRunner().invoke(app, ["job", "checkpoints", "export", name, "--part", "w", "-o", f"{tmp_path}/new/", "--json"])

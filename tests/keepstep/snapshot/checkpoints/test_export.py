@@ -137,6 +137,12 @@ def test_a_failed_export_leaves_the_old_file(shm: Path, tmp_path: Path, model: A
     assert (target.read_text(), sorted(path.name for path in tmp_path.iterdir())) == ("old", ["old.safetensors", "storage"])
 
 
+def test_a_slash_at_the_end_asks_for_a_folder(shm: Path, tmp_path: Path) -> None:
+    checkpoint = keepstep.load(store_models(shm, tmp_path, {"w": np.ones(2)}))
+    assert checkpoint.export(f"{tmp_path}/new/") == tmp_path / "new/model.safetensors"
+    assert (tmp_path / "new/model.safetensors").is_file()
+
+
 def test_the_format_peft_needs_an_adapter(shm: Path, tmp_path: Path) -> None:
     with pytest.raises(StateError, match="one active LoRA adapter"):
         keepstep.load(store_models(shm, tmp_path, {"weight": np.ones(2)})).export(tmp_path / "adapter", format="peft")
