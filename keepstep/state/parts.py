@@ -18,17 +18,11 @@ from typing import Any
 
 from keepstep.state.arrays import isinstance_by_name
 from keepstep.state.saved_arrays import load_tree
-from keepstep.state.tree import MAPPINGS, MAX_DEPTH, SCALARS, StateError, is_array, is_torch_tensor
+from keepstep.state.tree import MAPPINGS, MAX_DEPTH, SCALARS, StateError, is_torch_tensor
 
 DEQUE = "keepstep:deque"  # ``{DEQUE: its entries, "maxlen": a number or None}``
 NAMED = "keepstep:namedtuple"  # ``{NAMED: [module, class, *fields], "values": a list}``
-# Each of these stands for a list. Only checkpoints of release 0.3 have them.
-STACKED = "keepstep:stacked"  # ``{STACKED: an array with one row for each entry}``
-NUMBERS = "keepstep:numbers"  # the same for numbers of Python
-# ``{COLUMNS: a container like each entry, with a list in each field, "padding": a list of that
-# length}``.
-COLUMNS = "keepstep:columns"
-GROUPS = "keepstep:groups"  # ``{GROUPS: lists of similar entries, "order": each entry's list}``
+_PACKED_LISTS = {f"keepstep:{tag}" for tag in ("stacked", "numbers", "columns", "groups")}  # of 0.3
 
 _TOO_DEEP = (
     f"state: a part is nested deeper than {MAX_DEPTH} levels, or contains itself. "
@@ -63,7 +57,9 @@ def pack_sequences(tree: Any, convert: NodeConverter = identity, depth: int = 0)
     if not _is_container(tree):
         return convert(tree)
     tree = tree.copy() if isinstance(tree, dict) else tree  # a loader's thread may change it
-    return _rebuild(tree, [pack_sequences(item, convert, depth + 1) for item in _values_of(tree)])
+    return rebuild_container(
+        tree, [pack_sequences(item, convert, depth + 1) for item in list_values(tree)]
+    )
 
 
 def unpack_sequences(tree: Any, convert: NodeConverter = identity) -> Any:
@@ -88,50 +84,29 @@ def unpack_sequences(tree: Any, convert: NodeConverter = identity) -> Any:
 
 
 def _unpack(tree: Any, convert: NodeConverter) -> Any:
-    if not _is_container(tree) or SCALARS.issuperset(map(type, _values_of(tree))):
+    if not _is_container(tree) or SCALARS.issuperset(map(type, list_values(tree))):
         return tree
-    tree = _rebuild(tree, [_unpack(item, convert) for item in _values_of(tree)])
+    tree = rebuild_container(tree, [_unpack(item, convert) for item in list_values(tree)])
     return _unpack_node(tree, convert) if type(tree) is dict else tree
 
 
 def _unpack_node(node: dict[Any, Any], convert: NodeConverter) -> Any:
     """Return the value that a dict stands for. Its children are unpacked already."""
     if DEQUE in node:
-        return deque(_require_list(node[DEQUE]), node["maxlen"])
+        return deque(require_list(node[DEQUE]), node["maxlen"])
     if NAMED in node:
         # The checkpoint names the class, and ``tuple.__new__`` runs none of that class's own code.
         return tuple.__new__(
-            _find_named_tuple(*_require_list(node[NAMED])), _require_list(node["values"])
+            _find_named_tuple(*require_list(node[NAMED])), require_list(node["values"])
         )
-    # One list for each field, which we zip back into entries.
-    if COLUMNS in node:
-        columns = map(_require_list, _values_of(node[COLUMNS]))
-        # The padding has one saved byte for each entry. Without it, a small forged checkpoint could
-        # nest columns, and so create any number of containers.
-        padding = _require_list(node["padding"])
-        rows = zip(padding, *columns, strict=True)
-        return [_rebuild(node[COLUMNS], fields) for _, *fields in rows]
-    # "order" says from which of the lists each entry comes.
-    if GROUPS in node:
-        groups = [iter(_require_list(group)) for group in _require_list(node[GROUPS])]
-        return [next(groups[number]) for number in _require_list(node["order"])]
-    # One array, with a row or a number for each entry.
-    array = node.get(STACKED, node.get(NUMBERS))
-    if array is None:
+    if _PACKED_LISTS.isdisjoint(node):
         return convert(node)
-    if (
-        not is_array(array, type(array))
-        or not array.nbytes
-        or (NUMBERS in node and array.ndim != 1)
-    ):
-        raise ValueError("a column has the wrong type or shape")
-    if NUMBERS in node:
-        return array.tolist()
-    # A view would keep all rows in memory.
-    return [row.clone() if is_torch_tensor(row) else row.copy() for row in array]
+    from keepstep.older_data.packed_lists import unpack_list
+
+    return unpack_list(node)
 
 
-def _require_list(value: Any) -> list[Any]:
+def require_list(value: Any) -> list[Any]:
     """Refuse an array in place of a list. A forged one can have countless rows of no bytes."""
     if type(value) is not list:
         raise TypeError("not a list")
@@ -174,11 +149,11 @@ def _is_container(value: Any) -> bool:
     return type(value) in (list, tuple, *MAPPINGS.values()) or is_named_tuple(value)
 
 
-def _values_of(container: Any) -> Any:
+def list_values(container: Any) -> Any:
     return list(container.values()) if isinstance(container, dict) else container
 
 
-def _rebuild(like: Any, values: Any) -> Any:
+def rebuild_container(like: Any, values: Any) -> Any:
     """Return a container of the same type and keys, with other values."""
     if isinstance(like, dict):
         return type(like)(dict(zip(like, values, strict=True)))

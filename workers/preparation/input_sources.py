@@ -6,7 +6,6 @@ program that reads the files would. Listing and copying raise UnusableJob and er
 """
 
 import gzip
-import hashlib
 import json
 import os
 import time
@@ -24,7 +23,7 @@ from keepstep.state.tree import StateError
 from workers.contract.group_spec import InputSpec
 from workers.files.outputs import read_manifest
 from workers.preparation.context import UnusableJob
-from workers.storage.folders import CHUNK, local_path, open_folder, read_small_file
+from workers.storage.folders import CHUNK, local_path, open_folder
 from workers.system.private_files import path_exists
 
 
@@ -132,7 +131,6 @@ VERSIONS = (
     "LastModified",
     "last_modified",
 )
-MAX_UPLOAD_MANIFEST = 128 << 20  # bytes
 S3 = ("s3://", "s3a://")
 S3_RANGES = 16  # at a time, over all files; s3fs holds each in memory, 50 MiB
 S3_OPTIONS = {
@@ -161,7 +159,9 @@ class InputSource(Protocol):
 def open_input_source(job_input: InputSpec, env: Mapping[str, str]) -> InputSource:
     """Return the source for an input. ``env``: the job's variables and secrets."""
     if job_input.kind == "upload":
-        return _UploadSource(job_input.url)
+        from workers.older_data import UploadSource
+
+        return UploadSource(job_input.url)
     if job_input.kind == "output":
         return _OutputSource(job_input.url, {})
     options = {}
@@ -305,63 +305,6 @@ class _OutputSource(_PathSource):
         return UnusableJob(
             f"{path!r} in {self._url} differs from what its job stored; "
             "restore that folder, or run that job again"
-        )
-
-
-class _UploadSource:
-    """A folder that release 0.3 has stored with ``keepstep upload``.
-
-    Its files lie end to end, cut into parts of equal size. Each part is named after its SHA-256,
-    and the folder's name ends with that of its manifest.
-    """
-
-    in_place: Path | None = None
-
-    def __init__(self, url: str) -> None:
-        self._folder = open_folder(url)
-        self._id = url.rpartition("/")[2]
-
-    def _read_manifest(self) -> Any:
-        data = read_small_file(self._folder, "manifest.json", MAX_UPLOAD_MANIFEST)
-        if not self._id.endswith(hashlib.sha256(data).hexdigest()[:16]):
-            raise self._make_damage_error("its list of files")
-        return json.loads(data)
-
-    def listing(self) -> InputListing:
-        try:
-            return {path: (size, self._id) for path, size in self._read_manifest()["files"].items()}
-        except FileNotFoundError:
-            return {}
-
-    def tasks(self, listing: InputListing, into: Path) -> Iterator[CopyTask]:
-        yield partial(self._unpack, into)
-
-    def _unpack(self, into: Path, advance: ByteCallback) -> None:
-        manifest = self._read_manifest()
-        parts = iter(manifest["parts"])
-        unwritten = memoryview(b"")
-        for path, size in manifest["files"].items():
-            with (into / path).open("r+b") as file:
-                while file.tell() < size:
-                    if not unwritten:
-                        unwritten = memoryview(self._read_part(next(parts), path))
-                        advance(len(unwritten))
-                    count = file.write(unwritten[: size - file.tell()])
-                    unwritten = unwritten[count:]
-
-    def _read_part(self, checksum: str, path: str) -> bytes:
-        try:
-            data = b"".join(self._folder.child("parts").read(checksum))
-        except FileNotFoundError:
-            raise self._make_damage_error(repr(path)) from None
-        if not hashlib.sha256(data).hexdigest().startswith(checksum):
-            raise self._make_damage_error(repr(path))
-        return data
-
-    def _make_damage_error(self, what: str) -> UnusableJob:
-        return UnusableJob(
-            f"upload {self._id} is damaged at {what}; "
-            "copy the data to a shared disk or a bucket, and name that place in `inputs`"
         )
 
 

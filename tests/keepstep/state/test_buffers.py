@@ -9,9 +9,10 @@ import pytest
 import torch
 
 import keepstep
+from keepstep.older_data.packed_lists import COLUMNS, GROUPS, NUMBERS, STACKED
 from keepstep.protocol.notes import read_notes
 from keepstep.state.elastic import trees_equal
-from keepstep.state.parts import COLUMNS, DEQUE, GROUPS, NAMED, NUMBERS, STACKED, pack_sequences, unpack_sequences
+from keepstep.state.parts import DEQUE, NAMED, pack_sequences, unpack_sequences
 from keepstep.state.tree import StateError, flatten_tree, unflatten_tree
 from tests.keepstep.frameworks.torch_runs import torch_run
 from tests.keepstep.local_runs import plain_run, resumed_run, store_checkpoint

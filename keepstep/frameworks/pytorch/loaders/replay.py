@@ -40,6 +40,7 @@ from keepstep.frameworks.pytorch.loaders.seeker import (
     has_position,
 )
 from keepstep.frameworks.pytorch.loaders.worker_randomness import WorkerStarts, WorkerStates
+from keepstep.older_data import trainer_states
 from keepstep.patches.patch import LibraryPatch, limit_to_thread
 from keepstep.patches.pytorch import PREPARED_LOADER, SKIP_BATCHES, STATEFUL_LOADER, WORKER_SEEDS
 from keepstep.state.arrays import isinstance_by_name
@@ -55,8 +56,6 @@ from keepstep.state.tree import StateError
 # A restart loads this many used batches again: one to start the loader, one that fetches ahead,
 # and the last one that was used.
 RELOADED_BATCHES = 3
-# In 0.3, no start of persistent workers drew from the loader's generator.
-_STARTS_IN_0_3 = {"training": 1, "other": 1}
 SAMPLED_VALUES = 32  # values of each tensor that stand for a batch
 # Attributes that may lead to random generators.
 GENERATOR_HOLDERS = (
@@ -290,7 +289,9 @@ class DataPosition:
         set_random_state(rng_state)
         set_torch_random_state(self._device, rng_state)
         self._set_generators(rng_state["own"])
-        self._worker_starts.load_state_dict(rng_state.get("worker_starts", _STARTS_IN_0_3))
+        self._worker_starts.load_state_dict(
+            rng_state.get("worker_starts", trainer_states.WORKER_STARTS)
+        )
 
     def _generator_states(self) -> dict[str, Any]:
         return {path: get_part_state(generator) for path, generator in self._generators.items()}
@@ -334,7 +335,9 @@ class DataPosition:
         self.taken = state["taken"]
         self._rng_states = state["marks"]
         self.worker_states.restore(state.get("workers", {}))
-        self._worker_starts.load_state_dict(state.get("worker_starts", _STARTS_IN_0_3))
+        self._worker_starts.load_state_dict(
+            state.get("worker_starts", trainer_states.WORKER_STARTS)
+        )
         self._seeker = LoaderSeeker(state.get("anchor"))
 
     def forget_random_states(self) -> None:
