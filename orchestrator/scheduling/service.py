@@ -39,9 +39,11 @@ class JobPlanner(ScopedService):
     def plan(self, spec: JobSpec) -> JobPlacement | WaitExplanation:
         """Return where a job would run if it were submitted now, or why it would wait.
 
-        Changes nothing. Raises InvalidSpecError, RefusedError ``storage_unusable``.
+        Changes nothing. Raises InvalidSpecError, RefusedError ``storage_unusable``,
+        ``checkpoint_in_use``.
         """
         spec = self._validator.admit(spec)
+        self._store.references.refuse_shared_pattern(spec, self.principal)
         # Pass None instead of the fence, so that observing changes nothing.
         cluster = self._observer.observe(None)
         now = self._clock.now()

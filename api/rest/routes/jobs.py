@@ -278,7 +278,7 @@ def fingerprint_spec(spec: JobSpec) -> str:
 @router.post(
     "/plan",
     summary="Plan a job",
-    responses=error_responses(413, 422),
+    responses=error_responses(409, 413, 422),
     openapi_extra=describe_body(),
 )
 @threads.in_own_lane

@@ -1,9 +1,10 @@
 """References: which job needs which checkpoint, output or bundle. PURE."""
 
 import posixpath
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from enum import StrEnum
+from pathlib import PurePosixPath
 
 from orchestrator.jobs.spec.environment import JobOutput
 from orchestrator.jobs.spec.job_spec import JobSpec
@@ -70,6 +71,49 @@ def list_paths(spec: JobSpec, origin: Origin | None) -> Iterator[tuple[Reference
     for source in spec.inputs.values():
         if isinstance(source, str):
             yield ReferenceKind.INPUT, source
+
+
+def find_shared_pattern(spec: JobSpec) -> PurePosixPath | None:
+    """Return ``restart.resume.when`` if it lies outside the job's own folder.
+
+    The spec allows no other way out of that folder than an absolute path.
+    """
+    resume = spec.restart.resume
+    if resume is None or not resume.when.startswith("/"):
+        return None
+    return PurePosixPath("/", resume.when.lstrip("/"))  # pathlib keeps two leading slashes
+
+
+def find_pattern_holder(spec: JobSpec, active: Mapping[str, JobSpec]) -> str | None:
+    """Return an active job whose own checkpoints a new job would take for its own.
+
+    A job that it waits for, also through others, has ended by then. ``active``: specs by job id.
+    """
+    pattern = find_shared_pattern(spec)
+    concurrent = dict(active)
+    awaited = [*spec.after]
+    while awaited:
+        if earlier := concurrent.pop(awaited.pop().job, None):
+            awaited += earlier.after
+    for job_id, other_spec in concurrent.items():
+        other = find_shared_pattern(other_spec)
+        if (
+            pattern
+            and other
+            and (pattern == other or pattern.full_match(other) or other.full_match(pattern))
+        ):
+            return job_id
+    return None
+
+
+def explain_shared_pattern(job_id: str | None) -> str:
+    """Return the refusal. ``job_id`` is None if the user may not see that job."""
+    holder = f"job {job_id}" if job_id else "a job in another project"
+    return (
+        f"{holder} has not ended and resumes from the same files, so each would load the other's "
+        "checkpoints. Save in the working directory and use a relative path, choose another "
+        "folder, or wait for that job with `after`"
+    )
 
 
 def explain_missing_pin(job_id: str, state: str, step: int) -> str:

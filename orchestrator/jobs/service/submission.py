@@ -74,7 +74,7 @@ class SubmissionService(ScopedService):
 
         Return it and whether it is new. ``body_hash`` is the hash of the spec without secret
         values. Raises KeyReusedError, InvalidSpecError, RefusedError ``bundle_not_found``,
-        ``storage_unusable``, ``secrets_locked``.
+        ``storage_unusable``, ``secrets_locked``, ``checkpoint_in_use``.
         """
         earlier = self.find_submitted(spec, idempotency_key, body_hash)
         if earlier is not None:
@@ -240,7 +240,14 @@ class SubmissionService(ScopedService):
         limits = None if self.principal.is_admin else self.user_limits
         try:
             saved, created = self._store.add_job(
-                job, event, key, request_hash, sealed_secrets, path_references, limits
+                job,
+                event,
+                key,
+                request_hash,
+                sealed_secrets,
+                path_references,
+                limits,
+                self.principal,
             )
         except SourceDeletedError as error:
             raise RefusedError("parent_deleted", f"{error}; submit a new job") from error

@@ -14,13 +14,15 @@ from dataclasses import dataclass
 from typing import Any
 
 from pydantic import TypeAdapter
-from sqlalchemy import ColumnElement, Connection, Engine, and_, or_, select, update
+from sqlalchemy import ColumnElement, Connection, Engine, and_, func, or_, select, update
 
 from keepstep.snapshot.checkpoint_format import parse_folder_name
+from orchestrator.accounts.model import Permission
+from orchestrator.accounts.principal import Principal
 from orchestrator.database.engine import read_transaction, write_transaction
 from orchestrator.database.rows import decode_columns, escape_for_text_column
 from orchestrator.database.tables import CHECKPOINTS, JOBS, REFERENCES
-from orchestrator.errors import SourceDeletedError
+from orchestrator.errors import RefusedError, SourceDeletedError
 from orchestrator.jobs.model.entities import Job
 from orchestrator.jobs.model.references import (
     ALL_CHECKPOINTS,
@@ -29,11 +31,15 @@ from orchestrator.jobs.model.references import (
     ReferenceKind,
     explain_missing_pin,
     explain_pruned_folder,
+    explain_shared_pattern,
+    find_pattern_holder,
+    find_shared_pattern,
 )
 from orchestrator.jobs.spec.errors import FieldError, InvalidSpecError
 from orchestrator.jobs.spec.job_spec import JOB_ID, JobSpec
 from orchestrator.jobs.store.queries import FINAL_STATES
 
+_PATTERN_LOCK_KEY = 0x6B656572  # arbitrary
 _ACTIVE = JOBS.c.state.not_in(FINAL_STATES)
 _STILL_HOLDS = or_(
     and_(
@@ -75,6 +81,10 @@ class SqlReferences:
         with read_transaction(self._engine) as connection:
             rows = connection.execute(query).mappings().all()
         return [job for columns in rows if (job := _parse_definition(dict(columns)))]
+
+    def refuse_shared_pattern(self, spec: JobSpec, principal: Principal) -> None:
+        with read_transaction(self._engine) as connection:
+            refuse_shared_pattern(connection, spec, principal)
 
     def list_needed_bundles(self) -> set[str]:
         query = select(REFERENCES.c.source).filter_by(kind=ReferenceKind.BUNDLE.value).distinct()
@@ -143,6 +153,23 @@ def lock_sources(connection: Connection, references: Collection[DataReference], 
         # new job waits for that end.
         if reference.checkpoint == ALL_CHECKPOINTS and reference.source not in awaited:
             _require_ended(connection, reference)
+
+
+def refuse_shared_pattern(connection: Connection, spec: JobSpec, principal: Principal) -> None:
+    """Raise RefusedError ``checkpoint_in_use`` if an active job resumes from the same files."""
+    if find_shared_pattern(spec) is None:
+        return
+    if connection.dialect.name == "postgresql":  # SQLite has only one writer anyway
+        connection.execute(select(func.pg_advisory_xact_lock(_PATTERN_LOCK_KEY)))
+    # Decode only the specs that may have a pattern, or link a chain through ``after``.
+    is_relevant = or_(JOBS.c.spec.contains('"when"'), JOBS.c.spec.contains('"job"'))
+    query = select(*JOBS.c["id", "project", "spec"]).where(_ACTIVE, is_relevant)
+    rows = connection.execute(query).mappings()
+    jobs = {job.id: job for columns in rows if (job := _parse_definition(dict(columns)))}
+    if holder := find_pattern_holder(spec, {job.id: job.spec for job in jobs.values()}):
+        is_visible = principal.may(Permission.VIEW, jobs[holder].project)
+        text = explain_shared_pattern(holder if is_visible else None)
+        raise RefusedError("checkpoint_in_use", text, "restart.resume.when")
 
 
 def _require_ended(connection: Connection, reference: DataReference) -> None:

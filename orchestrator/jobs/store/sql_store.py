@@ -92,6 +92,7 @@ from orchestrator.jobs.store.references import (
     find_job_dependents,
     lock_jobs,
     lock_sources,
+    refuse_shared_pattern,
 )
 from orchestrator.nodes.store import SqlNodes
 from orchestrator.notifications.rules import audit_preemptions, build_job_notifications
@@ -163,6 +164,7 @@ class SqlStore(JobQueries):
         sealed: str | None = None,
         by_path: Collection[DataReference] = (),
         limits: UserLimits | None = None,
+        principal: Principal = SERVER,
     ) -> tuple[Job, bool]:
         """Insert the job and return (job, True).
 
@@ -170,8 +172,8 @@ class SqlStore(JobQueries):
         retry is still active.
 
         ``sealed``: the job's encrypted secrets. ``by_path``: the data of other jobs
-        that the paths in its spec lead to. Raises KeyReusedError, and like ``lock_sources`` and
-        ``enforce_user_limits``.
+        that the paths in its spec lead to. Raises KeyReusedError, and like ``lock_sources``,
+        ``refuse_shared_pattern`` and ``enforce_user_limits``.
         """
         references = {*list_named_references(job.spec, job.origin), *by_path}
         with write_transaction(self._engine) as connection:
@@ -188,6 +190,7 @@ class SqlStore(JobQueries):
             )
             if existing is not None:
                 return existing, False
+            refuse_shared_pattern(connection, job.spec, principal)
             if limits is not None:
                 enforce_user_limits(connection, job, limits)
             insert_job(connection, job, event, sealed, references)
