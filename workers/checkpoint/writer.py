@@ -316,10 +316,14 @@ def commit_checkpoint(
     return build_checkpoint_record(manifest, folder.url, manifest_bytes)
 
 
+class IncompleteWrite(StateError):
+    """Storage lacks bytes that it has accepted from a node."""
+
+
 def _check_file_sizes(
     root: LocalFolder | RemoteFolder, folder: LocalFolder | RemoteFolder, files: Sequence[FileEntry]
 ) -> None:
-    """Raise StateError unless storage has each file with the size that its writer reported."""
+    """Raise IncompleteWrite unless storage has each file with the size that its writer reported."""
     folders = [folder]
     if any(is_frozen(file.name) for file in files):
         folders.append(root.child(FROZEN))
@@ -328,7 +332,7 @@ def _check_file_sizes(
         size = sizes.get(file.name)
         if size != file.bytes:
             url = root.child(FROZEN).url if is_frozen(file.name) else folder.url
-            raise StateError(
+            raise IncompleteWrite(
                 f"{url}/{file.name} has {size} bytes, but its writer reported {file.bytes}; "
                 "not committed"
             )

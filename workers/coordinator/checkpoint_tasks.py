@@ -29,7 +29,7 @@ from workers.checkpoint.catalog import (
 from workers.checkpoint.damage import corrupt_byte
 from workers.checkpoint.frozen_files import remove_unneeded
 from workers.checkpoint.pinned_snapshots import UnusableSnapshot
-from workers.checkpoint.writer import WriteAbandonedError, commit_checkpoint
+from workers.checkpoint.writer import IncompleteWrite, WriteAbandonedError, commit_checkpoint
 from workers.contract.agent_messages import CheckpointProblem, RestoreRejection
 from workers.contract.group_spec import GroupSpec
 from workers.contract.messages import CheckpointRecord
@@ -56,7 +56,13 @@ from workers.policy.model.actions import (
     VerifyCheckpoint,
 )
 from workers.storage.folders import STALL_S, StorageFull, local_path
-from workers.storage.records import FolderOwner, NotMounted, claim_ownership, require_mounted
+from workers.storage.records import (
+    Fenced,
+    FolderOwner,
+    NotMounted,
+    claim_ownership,
+    require_mounted,
+)
 from workers.system.background import BoundedExecutor, wait_unless_stalled
 
 PROGRESS_CHECK_S = 0.5  # interval of progress checks
@@ -202,6 +208,7 @@ class CheckpointCommitter:
             _describe_write_error(error, url),
             unwanted=isinstance(error, WriteAbandonedError),
             storage_away=_is_from_storage(error, url),
+            fenced=isinstance(error, Fenced),
         )
 
     async def _clean_up_failed_write(self, task: SaveCheckpoint, commit: _PendingCommit) -> None:
@@ -274,7 +281,7 @@ def _is_from_storage(error: BaseException, storage_url: str) -> bool:
     Clients of object stores raise any type.
     """
     if isinstance(error, StateError):
-        return isinstance(error, StorageFull)
+        return isinstance(error, StorageFull | IncompleteWrite)
     return isinstance(error, OSError) or local_path(storage_url) is None
 
 

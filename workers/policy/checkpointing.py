@@ -48,6 +48,7 @@ from workers.policy.model.states import Pausing, Restoring, Saving, Stopping, Te
 
 RECENT_RECORDS = 20  # stay even if their checkpoints are removed
 LAST_TRIES = 3  # for the final checkpoint, because the write itself may be what kills an agent
+LAST_RETRY_S = 900.0  # an error that lasts longer, and does not come from storage, will not pass
 
 
 def committing_generation(group: Group) -> int | None:
@@ -337,7 +338,7 @@ def _apply_failed_save(group: Group, task: SaveCheckpoint, failed: TaskFailed, n
     """Record a failed save, and decide when and what to try next.
 
     If storage or a node is to blame, the next save waits, longer after each failure. A final save
-    falls back to an older step if a snapshot is unusable, and is repeated if an agent has died.
+    falls back to an older step if a snapshot is unusable, or else may be repeated.
     """
     text = f"step {task.step}: {failed.problem}"
     # ``unwanted``: the generation ended first. ``unusable``: a snapshot was damaged or gone.
@@ -356,13 +357,24 @@ def _apply_failed_save(group: Group, task: SaveCheckpoint, failed: TaskFailed, n
         if failed.unusable:
             group = group.with_state(unusable_steps=(*state.unusable_steps, task.step))
             text += ". KeepStep saves an older step instead, if all ranks have one"
+        elif _may_repeat_final_save(group, state, failed, now):
+            pause_s = 0.0 if failed.agent_died else storage_backoff_s(now - state.since)
+            group = group.with_state(failed_writes=state.failed_writes + 1)
+            group = group.with_checkpointing(retry_at=now + pause_s)
         else:
-            failed_writes = state.failed_writes + 1
-            may_retry = failed.agent_died and failed_writes < LAST_TRIES
-            group = group.with_state(
-                failed_writes=failed_writes, problem=None if may_retry else text
-            )
+            group = group.with_state(problem=text)
     return group if failed.unwanted else group.with_event(now, EventReason.CHECKPOINT_FAILED, text)
+
+
+def _may_repeat_final_save(group: Group, state: Saving, failed: TaskFailed, now: float) -> bool:
+    """A job that is canceled does not wait, and one that can keep its nodes trains on instead."""
+    has_tries_left = state.failed_writes + 1 < LAST_TRIES
+    if failed.agent_died:
+        return has_tries_left
+    vacate = group.membership.vacate
+    is_last_chance = group.may_wait_to_save or (vacate is not None and vacate.urgent)
+    has_time_left = now - state.since < LAST_RETRY_S
+    return is_last_chance and not failed.fenced and (has_tries_left or has_time_left)
 
 
 def _warn_once(group: Group, now: float, text: str) -> Group:

@@ -99,7 +99,7 @@ def save_final_checkpoint(
         if newest is None or is_stored:
             result = _conclude_without_write(group, state, newest, absent)
         else:
-            result = _plan_final_save(group, state, observation, newest, absent)
+            result = _plan_final_save(group, state, observation, newest, absent, now)
     if isinstance(result, SaveOver):
         return result
 
@@ -194,6 +194,7 @@ def _plan_final_save(
     observation: GroupObservation,
     newest: RestoreOrder,
     absent: dict[int, str],
+    now: float,
 ) -> FinalSaveResult:
     """Return the task that writes ``newest`` as the final checkpoint, or why that is impossible."""
     step = newest.step
@@ -205,6 +206,8 @@ def _plan_final_save(
         )
     if state.problem is not None:
         return SaveOver(state.problem)
+    if state.failed_writes and now < group.checkpointing.retry_at:
+        return SaveInProgress()
     generation = group.generation.number
     # The caller has found no usable checkpoint of this step. So if one exists, it is damaged, and
     # we must give up, because KeepStep never overwrites a checkpoint.

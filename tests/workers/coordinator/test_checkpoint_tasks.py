@@ -5,13 +5,14 @@ import math
 import threading
 import time
 from collections.abc import Callable, Collection
+from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
-from keepstep.snapshot.checkpoint_format import NodeShare
+from keepstep.snapshot.checkpoint_format import FileEntry, NodeShare
 from tests.workers.make import GENERATION, spec
 from workers.checkpoint.catalog import list_checkpoints
 from workers.checkpoint.writer import commit_checkpoint
@@ -114,6 +115,14 @@ def test_a_flush_may_take_minutes_but_not_forever(tmp_path: Path, monkeypatch: p
     harness.answers[WriteShare] = flush
     (result,) = asyncio.run(harness.run(SAVE))
     assert isinstance(result, expected)
+
+
+def test_storage_is_to_blame_if_it_lacks_what_a_node_has_written(tmp_path: Path) -> None:
+    lost_file = FileEntry("rank-0.safetensors", bytes=10, xxh3="0" * 16, node=0, index_bytes=1, index_xxh3="0" * 16)
+    harness = TasksWithStubAgent(tmp_path)
+    harness.answers[WriteShare] = lambda: [replace(SHARE, files=[lost_file])]
+    (result,) = asyncio.run(harness.run(SAVE))
+    assert result.storage_away
 
 
 def test_what_a_coordinator_committed_before_it_ended_is_found(tmp_path: Path) -> None:

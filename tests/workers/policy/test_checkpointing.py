@@ -292,10 +292,10 @@ LAST_SAVE = replace(SAVE, last=True)
         pytest.param({}, {"task_results": (TaskFailed(SAVE, "full"),)}, (LAST_SAVE,), "", id="the last save follows a failed earlier one"),
         pytest.param(
             {},
-            {"task_results": (TaskFailed(LAST_SAVE, "full"),)},
+            {"task_results": (TaskFailed(LAST_SAVE, "replaced", fenced=True),)},
             None,
-            "could not be written: step 40: full",
-            id="a failed last save is not retried",
+            "could not be written: step 40: replaced",
+            id="a fenced last save is not retried",
         ),
         pytest.param(
             {},

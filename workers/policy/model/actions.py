@@ -86,6 +86,7 @@ class TaskFailed:
     # A snapshot of this step is damaged or gone, so only another step can be saved.
     unusable: bool = False
     storage_away: bool = False  # it gave an error, hung, was full or was not mounted
+    fenced: bool = False  # a successor owns the job's folder, so no other try can work
 
 
 @dataclass(frozen=True)

@@ -32,13 +32,15 @@ from tests.workers.make import (
     stored_snapshot,
 )
 from workers.contract.agent_messages import SnapshotCopy, StorageStatus
-from workers.contract.messages import FailureClass, Outcome, RankReport
-from workers.policy.checkpoint_schedule import storage_backoff_s
+from workers.contract.messages import FailureClass, Outcome, RankReport, Vacate
+from workers.policy.checkpoint_schedule import STORAGE_PAUSE_S, storage_backoff_s
+from workers.policy.checkpointing import LAST_RETRY_S, LAST_TRIES
 from workers.policy.diagnosis.verdict import FailureVerdict
 from workers.policy.endings import ON_REQUEST, SUCCESS
 from workers.policy.machine import decide_group
 from workers.policy.model.actions import CheckpointState, RequestCheckpoint, TaskFailed
 from workers.policy.model.causes import FailureCause
+from workers.policy.model.group import Group
 from workers.policy.model.group_phase import describe_phase
 from workers.policy.model.observation import GroupObservation
 from workers.policy.model.states import (
@@ -193,3 +195,37 @@ def test_the_incident_of_a_kill_explains_its_long_recovery() -> None:
     killed = decide_group(TRAINS, observe(status(0, rank(0)), status(1, KILLED)), NOW).group
     (incident,) = decide_group(killed, stopped(AWAY), NOW).group.history.incidents
     assert "wait for the storage" in incident.message
+
+
+UNEXPLAINED = (TaskFailed(SAVE[0], "a peer did not answer"),)
+SHUTDOWN = Vacate("the node is shutting down", whole=True, urgent=True)
+
+
+def saving_before_shutdown() -> Group:
+    return group(Saving(NOW)).with_membership(vacate=SHUTDOWN)
+
+
+@pytest.mark.parametrize(
+    ("saving", "seen", "failure"),
+    [
+        pytest.param(group(Saving(NOW, SUCCESS)), {}, UNEXPLAINED, id="end"),
+        pytest.param(group(Saving(NOW, ON_REQUEST)), {"end_request": SUSPEND}, UNEXPLAINED, id="suspend"),
+        pytest.param(saving_before_shutdown(), {}, UNEXPLAINED, id="shutdown"),
+        pytest.param(saving_before_shutdown(), {}, REFUSED, id="shutdown in an outage"),
+    ],
+)
+def test_a_failed_final_save_is_repeated_after_a_pause(saving: Group, seen: dict[str, Any], failure: tuple[TaskFailed]) -> None:
+    paused = decide_group(saving, stopped(task_results=failure, **seen), NOW)
+    assert (type(paused.group.state), paused.actions) == (Saving, ())
+    assert decide_group(paused.group, stopped(**seen), NOW + STORAGE_PAUSE_S).actions == SAVE
+
+
+def test_a_final_save_is_given_up_if_its_error_lasts_and_is_not_from_storage() -> None:
+    saving = group(Saving(NOW - LAST_RETRY_S, SUCCESS, failed_writes=LAST_TRIES))
+    assert "a peer did not answer" in decide_group(saving, stopped(task_results=UNEXPLAINED), NOW).group.ending.unsaved
+
+
+def test_a_canceled_job_does_not_repeat_its_final_save() -> None:
+    canceled = replace(group(Saving(NOW, ON_REQUEST)), end_request=CANCEL)
+    decision = decide_group(canceled, stopped(task_results=UNEXPLAINED, end_request=CANCEL), NOW)
+    assert isinstance(decision.group.state, Ended)
