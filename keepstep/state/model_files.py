@@ -15,6 +15,8 @@ import uuid
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
+from keepstep.system.nfs import revalidate
+
 SUFFIXES = (".pt", ".pth", ".ckpt", ".bin", ".safetensors", ".keras", ".h5", ".npz", ".pkl")
 GONE = (
     "The model {path} was saved before the restart, but it is gone. "
@@ -133,10 +135,11 @@ def copy_atomically(source: str, target: str, replace: bool = True) -> bool:
     """
     if os.path.exists(source) and os.path.realpath(source) != os.path.realpath(target):
         parent = Path(target).absolute().parent
-        parent.mkdir(parents=True, exist_ok=True)
+        with contextlib.suppress(FileExistsError):  # on NFS, exist_ok fails after a cached miss
+            revalidate(parent).mkdir(parents=True)
         marker = parent / f".{os.path.basename(target)}.copied"  # we have copied it before
-        with _lock_folder(parent):
-            may_replace = replace and not marker.exists()
+        with _lock_folder(revalidate(parent)):
+            may_replace = replace and not revalidate(marker).exists()
             if not os.path.exists(target) or (may_replace and not _is_copy(source, target)):
                 draft = parent / f".copy-{uuid.uuid4().hex}"
                 if os.path.isdir(source):
@@ -148,7 +151,7 @@ def copy_atomically(source: str, target: str, replace: bool = True) -> bool:
                 draft.rename(target)
                 marker.touch()
                 print(f"keepstep: Copied {source} to {target}", flush=True)
-    return os.path.exists(target)
+    return os.path.exists(revalidate(Path(target)))
 
 
 def _is_copy(source: str, target: str) -> bool:

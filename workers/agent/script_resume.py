@@ -22,6 +22,7 @@ from pathlib import Path, PurePosixPath
 
 from keepstep.protocol.node_files import NodeFiles
 from keepstep.protocol.reasons import EventReason
+from keepstep.system.nfs import revalidate
 from workers.agent.node_context import NodeContext
 from workers.agent.ranks.processes import RankProcesses
 from workers.contract.agent_messages import ScriptCheckpointStatus
@@ -158,7 +159,7 @@ def _expand_pattern(folder: Path, parts: tuple[str, ...]) -> Iterator[Path]:
         return
     part, rest = parts[0], parts[1:]
     if not re.search(r"[*?[]", part):
-        yield from _expand_pattern(folder / part, rest)
+        yield from _expand_pattern(revalidate(folder / part), rest)
         return
     try:
         entries = list(os.scandir(folder))

@@ -1,6 +1,7 @@
 """Two machines share their storage through NFS, which caches what each has found and missed. See ``tests.nfs``."""
 
 import os
+import shutil
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -9,13 +10,16 @@ import pytest
 
 from keepstep.protocol.rank_config import RankPosition
 from keepstep.snapshot.writing.writer import SnapshotWriter
+from keepstep.state.model_files import copy_atomically
 from orchestrator.storage.files import JobFileReader
 from orchestrator.storage.logs import LogStore, read_log
 from tests import nfs
 from tests.keepstep.conftest import shm as shm  # a fixture
 from tests.nfs import Machine, nfs_machine
+from workers.agent.script_resume import ScriptCheckpoints
 from workers.checkpoint import catalog
 from workers.checkpoint.writer import commit_checkpoint, write_share
+from workers.contract.group_spec import ResumePolicy
 from workers.preparation.input_sources import _PathSource
 from workers.preparation.working_dir import find_missing_files, prepare_working_dir
 from workers.storage.folders import open_folder
@@ -166,6 +170,15 @@ def test_a_download_has_the_size_that_the_file_has_now(head: Machine, node: Mach
     assert [file.bytes for file in head(reader.find, "work/best.pt")] == [len("the whole")]
 
 
+@pytest.mark.parametrize("when", ["out/step-*.pt", "out/step-5.pt"])
+def test_a_restart_finds_the_checkpoint_that_another_node_has_written(when: str, head: Machine, node: Machine, home: Path) -> None:
+    checkpoints = ScriptCheckpoints(home, ResumePolicy(when=when, args=()), reaches_outside=True)
+    assert head(checkpoints.list_newest_first, lambda: None) == []
+    node((home / "work" / "out").mkdir)
+    node((home / "work" / "out" / "step-5.pt").write_text, "state")
+    assert [match.path for match in head(checkpoints.list_newest_first, lambda: None)] == ["out/step-5.pt"]
+
+
 def test_a_result_from_another_node_counts(head: Machine, node: Machine, home: Path) -> None:
     assert head(find_missing_files, home / "work", ["model.pt"]) == ("model.pt",)
     node((home / "work" / "model.pt").touch)
@@ -178,3 +191,11 @@ def test_an_input_that_was_just_made_is_found(head: Machine, node: Machine, tmp_
     node((tmp_path / "data").mkdir)
     node((tmp_path / "data" / "rows.csv").write_text, "1")
     assert list(head(source.listing)) == ["rows.csv"]
+
+
+def test_a_rank_sees_the_model_that_another_has_copied(head: Machine, node: Machine, home: Path) -> None:
+    source, target = home / "best.pt", home / "work" / "best.pt"
+    assert not head(copy_atomically, str(source), str(target))
+    node(source.write_text, "weights")
+    node(shutil.copy, source, target)
+    assert head(copy_atomically, str(source), str(target))
