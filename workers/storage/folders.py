@@ -44,6 +44,7 @@ STALL_S = 300.0  # storage that accepts no data for this long hangs; a flush may
 # Of memory for one of our folders inside a job's; enough for 200,000 entries.
 LISTING_BYTES = 40 << 20
 _STAT_BATCH = 200  # a result takes ten times the memory of its name
+_OBJECT_STORES = ("s3", "s3a", "gs", "gcs", "az", "abfs", "abfss", "oss", "oci")
 _REMEDIES = {
     errno.ENOSPC: "free some space or lower keep_last",
     errno.EDQUOT: "this user's disk quota is used up; raise it or lower keep_last",
@@ -377,7 +378,10 @@ class RemoteFolder:
         return f"{self._path}/{name}"
 
     def make(self) -> None:
-        self._fs.makedirs(self._path, exist_ok=True)
+        # An object store has no folders. Its driver would look for the bucket and try to create it,
+        # which rights for one prefix do not allow.
+        if self.url.partition("://")[0] not in _OBJECT_STORES:
+            self._fs.makedirs(self._path, exist_ok=True)
 
     def folders(self) -> list[str]:
         return sorted(entry.name for entry in self._list_entries("directory"))

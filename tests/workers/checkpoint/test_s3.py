@@ -10,9 +10,11 @@ import pytest
 from keepstep.protocol.rank_config import RankPosition
 from keepstep.protocol.verification import DELIVERED_SLOT, SketchFile, SketchHeader, read_sketch, write_sketch
 from keepstep.snapshot.writing.writer import SnapshotWriter
+from orchestrator.storage.bundles import BundleStore
 from orchestrator.storage.checkpoints import stream_archive
 from tests.keepstep.conftest import shm as shm  # a fixture
 from tests.keepstep.restored import read_staged
+from tests.keepstep.snapshot.object_store import s3_prefix as s3_prefix  # a fixture
 from tests.keepstep.snapshot.object_store import s3_url as s3_url  # a fixture
 from tests.workers.make import spec
 from workers.checkpoint.catalog import (
@@ -26,6 +28,7 @@ from workers.checkpoint.catalog import (
 from workers.checkpoint.damage import corrupt_byte
 from workers.checkpoint.writer import commit_checkpoint, write_share
 from workers.coordinator.checkpoint_listing import read_catalog
+from workers.health.storage_proof import require_writable
 from workers.replication.sketches import deliver_sketches, store_sketches
 from workers.storage import uploads
 from workers.storage.folders import open_folder
@@ -64,6 +67,21 @@ def test_a_checkpoint_round_trips(shm: Path, s3_url: str) -> None:
     assert [c.step for c in read_catalog(spec(1, storage_url=s3_url, attempt=2, job_id="job-x"), 3)[0]] == [20]
     with pytest.raises(Fenced, match="was replaced by attempt 2, generation 3"):
         save(shm, s3_url, writer, 30)
+
+
+def test_rights_for_one_prefix_are_enough(shm: Path, s3_prefix: str, tmp_path: Path) -> None:
+    require_writable(s3_prefix)
+    assert open_folder(s3_prefix).child("jobs").folders() == []
+    bundles, sha = BundleStore(f"{s3_prefix}/bundles"), "a" * 64
+    (tmp_path / "code.zip").write_text("code")
+    bundles.store(sha, tmp_path / "code.zip")
+    assert bundles.exists(sha)
+    home = f"{s3_prefix}/jobs/job-x"
+    claim_ownership(home, FolderOwner("job-x", 1, 0))
+    open_folder(home).create("lock", b"pins")
+    url = save(shm, home, SnapshotWriter(shm, RankPosition(0, 1, 0, 1, 0), 0), 10)
+    assert verify_checkpoint(url) is None
+    assert remove_checkpoint(url)
 
 
 def test_a_checkpoint_carries_sketches_until_it_is_removed(shm: Path, s3_url: str) -> None:
