@@ -52,9 +52,15 @@ _WRITE_OPTION = "keepstep_write"
 FAILURES: Counter[str] = Counter()  # failed transactions since this process started
 # Our transactions never pause between statements. One that is idle for seconds belongs to a
 # suspended server and blocks all others.
-_POSTGRES_OPTIONS = (
-    f"-c lock_timeout={WAIT_S}s -c statement_timeout=15s -c idle_in_transaction_session_timeout=3s"
-)
+_SET_TIME_LIMITS = f"""
+SELECT set_config(name, value, false)
+FROM pg_settings JOIN (VALUES
+    ('lock_timeout', '{WAIT_S}s'),
+    ('statement_timeout', '15s'),
+    ('idle_in_transaction_session_timeout', '3s')
+) AS limits (name, value) USING (name)
+WHERE source <> 'client'  -- the URL's options win
+"""
 _POSTGRES_SOCKET = {
     "connect_timeout": 5,
     "keepalives_idle": 5,
@@ -254,11 +260,7 @@ def _open_postgresql(url: URL) -> Engine:
     """Return an engine whose connections have our time limits, unless the URL sets its own."""
     if url.drivername == "postgresql":
         url = url.set(drivername="postgresql+psycopg")
-    defaults: dict[str, str | int] = {
-        "options": _POSTGRES_OPTIONS,
-        "application_name": "keepstep",
-        **_POSTGRES_SOCKET,
-    }
+    defaults: dict[str, str | int] = {"application_name": "keepstep", **_POSTGRES_SOCKET}
     # Settings in the URL win.
     arguments = {name: value for name, value in defaults.items() if name not in url.query}
     engine = create_engine(
@@ -271,7 +273,14 @@ def _open_postgresql(url: URL) -> Engine:
     )
     # Connect with our own connection class, which gives up on a frozen server.
     event.listen(engine, "do_connect", _connect_postgresql)
+    event.listen(engine, "connect", _set_time_limits)
     return engine
+
+
+def _set_time_limits(connection: Any, _record: Any) -> None:
+    # PgBouncer refuses a client that sends them as options of its connection.
+    connection.execute(_SET_TIME_LIMITS)
+    connection.commit()
 
 
 def _connect_postgresql(_dialect: Any, _record: Any, positional: Any, named: Any) -> Any:

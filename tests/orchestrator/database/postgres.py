@@ -16,6 +16,7 @@ from sqlalchemy import create_engine, make_url, text
 
 from orchestrator.database.engine import open_engine
 from orchestrator.database.schema import upgrade_schema
+from tests.waiting import wait_for
 
 
 def find_postgres_programs() -> Path:
@@ -66,6 +67,22 @@ class PostgresServer:
 
     def start(self) -> None:
         self._run("pg_ctl", "start", "--log=log", f"--options=-h '' -k {self._folder}")
+
+    @contextmanager
+    def pooled(self, url: str) -> Iterator[str]:
+        """Yield the URL of a database behind PgBouncer in session mode, with its other defaults."""
+        program = shutil.which("pgbouncer") or pytest.skip("needs PgBouncer")
+        config, socket = self._folder / "pgbouncer.ini", self._folder / ".s.PGSQL.6432"
+        config.write_text(
+            f"[databases]\n* = host={self._folder} user=postgres\n"
+            f"[pgbouncer]\npool_mode = session\nauth_type = any\nlisten_port = 6432\nunix_socket_dir = {self._folder}\n"
+        )
+        with subprocess.Popen([program, config], user=self._user) as pooler:
+            try:
+                wait_for("PgBouncer listens", socket.exists)
+                yield f"{url}&port=6432"
+            finally:
+                pooler.terminate()
 
     @contextmanager
     def frozen(self) -> Iterator[None]:

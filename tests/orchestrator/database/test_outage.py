@@ -211,3 +211,35 @@ def test_a_connection_cut_in_mid_transaction_is_unavailable_and_nothing_is_writt
         postgres.start()
     assert store.job(job.id) == job
     engine.dispose()
+
+
+def read_time_limits(url: str) -> list[str]:
+    engine = open_engine(url)
+    try:
+        with engine.connect() as connection:
+            connection.execute(text("SELECT 1"))
+            connection.rollback()
+            names = ("lock_timeout", "statement_timeout", "idle_in_transaction_session_timeout")
+            return [connection.execute(text(f"SHOW {name}")).scalar_one() for name in names]
+    finally:
+        engine.dispose()
+
+
+@pytest.mark.slow
+def test_the_time_limits_pass_through_pgbouncer(postgres: PostgresServer) -> None:
+    with postgres.pooled(postgres.new_database()) as url:
+        assert read_time_limits(url) == ["10s", "15s", "3s"]
+
+
+@pytest.mark.exhaustive
+def test_a_database_is_migrated_through_pgbouncer(postgres: PostgresServer) -> None:
+    with postgres.pooled(postgres.new_database()) as url:
+        engine = open_engine(url)
+        upgrade_schema(engine)
+        assert SqlStore(engine).installation()
+        engine.dispose()
+
+
+@pytest.mark.slow
+def test_a_time_limit_in_the_url_replaces_only_that_one(postgres: PostgresServer) -> None:
+    assert read_time_limits(f"{postgres.new_database()}&options=-cstatement_timeout%3D40s") == ["10s", "40s", "3s"]
