@@ -39,6 +39,7 @@ MEMORY_LOSS_ON_SEVERAL_NODES = 0.05
 STORAGE_PRICE = 0.1
 FIRST_CHECKPOINT_S = 30.0  # soon, because it proves that the storage works
 MIN_CHECKPOINT_S = 60.0
+MAX_SNAPSHOT_S = 3_600.0  # whatever a snapshot costs
 MAX_CHECKPOINT_S = 3_420.0  # an hour, less the steps that pass until ranks follow a request
 
 
@@ -208,8 +209,10 @@ class SnapshotInterval:
 
 
 def round_to_steps(interval_s: float, step_s: float) -> int:
-    """Return the power of two whose steps take about ``interval_s``."""
-    return 1 << round(math.log2(max(1.0, interval_s / step_s)))
+    """Return the power of two whose steps take about ``interval_s``, at most MAX_SNAPSHOT_S."""
+    nearest = round(math.log2(max(1.0, interval_s / step_s)))
+    highest = math.floor(math.log2(max(1.0, MAX_SNAPSHOT_S / step_s)))
+    return 1 << min(nearest, highest)
 
 
 def is_decision_step(steps: int) -> bool:

@@ -41,6 +41,7 @@ from keepstep.snapshot.writing.slot_file import SPARE, SlotFile, SnapshotDraft, 
 ROUND_WAIT_S = 10.0  # for a slot, if a snapshot must be taken
 ROUND_POLL_S = 0.002
 SLOT_WAIT_S = 120.0  # for a checkpoint, if the final snapshot needs the only slot
+PIN_PATIENCE_S = 600.0  # without a snapshot, until a slow checkpoint is worth a third slot
 
 
 class SnapshotWriter:
@@ -56,7 +57,8 @@ class SnapshotWriter:
     ) -> None:
         discard_newer(shm, [position.rank], restored)
         self._position = position
-        self._has_auto_interval = has_auto_interval
+        self._spares_memory = has_auto_interval
+        self._committed_at = time.monotonic()
         self._slots = [SlotFile(slot_path(shm, position.rank, i)) for i in ALL_SLOTS]
         self._sequence = max(
             (slot.header.sequence for slot in self._slots if slot.header.valid), default=0
@@ -74,7 +76,7 @@ class SnapshotWriter:
     @property
     def wanted_slots(self) -> int:
         """A third slot only lets snapshots go on while a checkpoint is written."""
-        return SLOTS - 1 if self._has_auto_interval and self.size > SPARE_COPY_BYTES else SLOTS
+        return SLOTS - 1 if self._spares_memory and self.size > SPARE_COPY_BYTES else SLOTS
 
     def has_pin(self) -> bool:
         """Return whether a snapshot still waits for its checkpoint."""
@@ -118,6 +120,8 @@ class SnapshotWriter:
         round or a restart could use it, and a slot is free now. A last snapshot, or one for a
         checkpoint, is worth a wait: a slot becomes free once a round has compared the ranks' steps.
         """
+        if not is_last:
+            self._add_slot_if_blocked()
         if is_last and self.slot_limit > 1 and self._choose_slot(pin) is None and self.has_pin():
             # A write may take long, and its pinned snapshot can serve a restart meanwhile.
             self._give_up_unpinned()
@@ -136,6 +140,19 @@ class SnapshotWriter:
                 return False
             time.sleep(ROUND_POLL_S)
         return True
+
+    def _add_slot_if_blocked(self) -> None:
+        """Allow the third slot, if it fits, once a pin has kept snapshots back for long."""
+        is_late = time.monotonic() - self._committed_at > PIN_PATIENCE_S
+        if (
+            is_late
+            and self.slot_limit == SLOTS - 1
+            and self.has_pin()
+            and self._choose_slot(pin=False) is None
+            and count_fitting_slots(self._shm, self.size, self._position.local_world_size) == SLOTS
+        ):
+            self._spares_memory = False
+            self.slot_limit = SLOTS
 
     def write(self, step: int, shared: Any, own: Any, pin: bool) -> SlotHeader | None:
         """Save the state of ``step`` now, and return its header. See ``draft``."""
@@ -222,6 +239,7 @@ class SnapshotWriter:
         if draft.header.large:
             self._rounds.ring()  # wake the agent for a round
         self.newest_step = draft.header.step
+        self._committed_at = time.monotonic()
 
     def _limit_slots_to_memory(self, size: int) -> None:
         """Lower ``slot_limit`` to the slots of ``size`` bytes that fit, and drop those beyond it.

@@ -46,6 +46,16 @@ def train(interval: SnapshotInterval, steps: int, stall_s: float, slow_steps: tu
     return interval
 
 
+@pytest.mark.parametrize("nodes", [1, 2, 8])
+@pytest.mark.parametrize("step_s", [0.02, 1.0, 1.7, 60.0])
+def test_snapshots_of_a_terabyte_are_at_most_an_hour_apart(nodes: int, step_s: float) -> None:
+    interval = SnapshotInterval(None, FailureRisk(nodes, quiet_s=0.0))
+    interval.snapshots.assume(SaveCost(lost_s=40.0, busy_s=1000.0))
+    for _ in range(int(HOUR / step_s)):
+        interval.observe_step(step_s, has_snapshot_work=False, has_pin=False)
+    assert HOUR / 2 < interval.decide() * step_s <= HOUR
+
+
 def test_the_cost_includes_steps_that_the_snapshot_has_slowed_down() -> None:
     interval = train(SnapshotInterval(16, YOUNG_JOB), 200, stall_s=0.01, slow_steps=(1.5, 1.2, 1.0))
     assert interval.snapshots.cost == pytest.approx((0.71, 2.0))

@@ -6,16 +6,19 @@ import os
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
 import pytest
 
+from keepstep.protocol.node_files import RoundVerdict
 from keepstep.protocol.notes import read_notes
 from keepstep.protocol.rank_config import RankPosition, RestoreConfig
 from keepstep.protocol.reasons import EventReason
 from keepstep.run.api import Run
 from keepstep.snapshot.slots import list_snapshots, pinned_steps, slot_path, unpin_snapshots
+from keepstep.snapshot.writing import writer as writer_module
 from keepstep.snapshot.writing.admission import NoRoomForSnapshots, count_fitting_slots
 from keepstep.snapshot.writing.writer import SnapshotWriter
 from keepstep.system import resource_limits
@@ -86,6 +89,29 @@ def test_with_two_slots_a_pinned_one_pauses_snapshots(shm: Path, set_free_slots:
     assert write(writer, 5)
     assert valid_steps(shm) == [3, 5]
     assert not slot_path(shm, 0, 2).exists()
+
+
+@pytest.mark.parametrize("has_rounds", [False, True])
+@pytest.mark.parametrize(("free_slots", "longest_gap_s"), [(3, 700), (2, 4900)])
+def test_snapshots_go_on_during_a_slow_checkpoint_if_a_third_slot_fits(
+    free_slots: int, longest_gap_s: int, has_rounds: bool, shm: Path, set_free_slots: SetFreeSlots, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A step takes 100 s, and storage needs 50 of them for the checkpoint of the first."""
+    step_s, step = 100, 0
+    monkeypatch.setattr(writer_module, "SPARE_COPY_BYTES", 0)
+    monkeypatch.setattr(writer_module, "time", SimpleNamespace(monotonic=lambda: step * step_s))
+    writer = SnapshotWriter(shm, RankPosition(0, 1, 0, 1, 0), 0, has_auto_interval=True)
+    saved: list[int] = []
+    for step in range(1, 52):
+        set_free_slots(free_slots + 0.2 - len(valid_steps(shm)))
+        if has_rounds and saved:
+            monkeypatch.setattr(writer, "read_round_verdict", lambda: RoundVerdict(safe=saved[-1], agreed=saved[-1]))
+        if step == 51:
+            unpin_snapshots(shm, [0], 1)
+        if writer.accepts_snapshot(step, pin=step == 1) and write(writer, step, pin=step == 1):
+            saved.append(step)
+    assert max(np.diff(saved)) * step_s == longest_gap_s
+    assert writer.slot_limit == writer.wanted_slots  # so there is no warning
 
 
 def test_a_state_that_grows_gives_back_what_does_not_fit_any_more(shm: Path, set_free_slots: SetFreeSlots) -> None:
