@@ -26,7 +26,7 @@ from pydantic_settings import (
 from keepstep.client.discovery import TOKEN_FILE, read_stored_token, state_folder
 from keepstep.client.errors import SettingsError
 from keepstep.common.secrets import has_url_secret
-from orchestrator import saved_options
+from orchestrator import older_data, saved_options
 from orchestrator.accounts.rules import DEFAULT_UIDS, UserLimits
 from orchestrator.costs.rules.prices import Price
 from orchestrator.jobs.spec.sections import HOUR, NO_PASSWORD
@@ -246,6 +246,7 @@ class ServerSettings(BaseSettings):
     @classmethod
     def _fill_defaults(cls, values: dict[str, Any]) -> dict[str, Any]:
         """Fill in the defaults that depend on the state folder, and on what it has saved."""
+        older_data.drop_removed_settings(values)
         folder = Path(values["state_dir"])
         values["database_url"] = values.get("database_url") or f"sqlite:///{folder / 'keepstep.db'}"
         values["storage"] = (

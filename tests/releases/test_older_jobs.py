@@ -1,10 +1,11 @@
-"""The jobs of 0.1 and 0.2 keep their meaning, and the data that they need."""
+"""The jobs of 0.1 and 0.2 keep their meaning, and the data that they need. The settings stay valid."""
 
 import json
 from pathlib import Path
 
 import pytest
 
+from orchestrator.settings import load_server_settings
 from tests.releases.upgrades import upgrade_with
 
 pytestmark = pytest.mark.slow
@@ -35,3 +36,8 @@ def test_the_data_that_a_job_needs_is_recorded(tmp_path: Path, column: str, path
     change = f"UPDATE jobs SET {column} = json_set({column}, '{path}', json('{json.dumps(value)}')) WHERE name = 'suspended'"
     query = "SELECT kind || ' ' || source || ' ' || checkpoint FROM data_references"
     assert expected in upgrade_with(tmp_path, change, query, "0.2/backup.db")
+
+
+def test_a_removed_setting_does_not_stop_the_server(tmp_path: Path) -> None:
+    (tmp_path / "config.toml").write_text('warm_frameworks = ["pytorch"]\nkeep_days = 9\n')
+    assert load_server_settings(tmp_path).keep_days == 9
