@@ -131,7 +131,8 @@ class EventReason(StrEnum):
     STATE_NOT_SAVED = "StateNotSaved"
     """something that training changes is in no snapshot, or each JAX rank trains its own model"""
     STATE_CHANGED = "StateChanged"
-    """parts changed, replicas were dropped, an epoch was empty, or a state may be another's"""
+    """parts or inputs changed, replicas were dropped, an epoch was empty, or a state may be
+    another's"""
     LOOP_STARTS_OVER = "LoopStartsOver"
     """the loop ignores the restored step, so the job trains too long"""
     WORK_SKIPPED = "WorkSkipped"

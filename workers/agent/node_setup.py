@@ -6,6 +6,7 @@ The folders lie in /dev/shm and /tmp, where a cleaner such as logind's RemoveIPC
 import asyncio
 import contextlib
 import os
+from concurrent.futures import Future
 from pathlib import Path
 
 from keepstep.common.secrets import select_secret_values
@@ -20,7 +21,7 @@ from workers.preparation.node import prepare_node
 from workers.preparation.runtime import NODE_RUNTIME, PreparedRuntime
 from workers.preparation.working_dir import StorageRefused, prepare_working_dir, read_env_files
 from workers.storage.folders import local_path
-from workers.system.background import run_in_thread
+from workers.system.background import run_in_thread, start_thread
 from workers.system.disks import is_in_memory
 from workers.system.private_files import HeldFolders, make_private
 from workers.system.processes import LINKS, USERS_TMP, make_folders, temporary_folder
@@ -109,6 +110,8 @@ class NodeSetup:
         self.user_refused = bool(isolation.problem) and not isolation.is_transient
         self.input_changed = False  # ``problem`` is a ChangedInput
         self.storage_refused = False  # ``problem`` is a StorageRefused
+        self._checked_generation = 0  # the first one records the inputs
+        self._input_check: Future[None] | None = None
 
     @property
     def problem_kind(self) -> FailureClass:
@@ -179,6 +182,26 @@ class NodeSetup:
         if preparation.package_conflicts:
             context.notes.add(0, EventReason.NOTICE, preparation.package_conflicts)
         return runtime
+
+    def check_inputs(self, generation: int) -> None:
+        """Begin to compare the inputs with those of the first start, once for each restart.
+
+        No rank waits for that. Only the first node does it, to spare the file server.
+        """
+        is_busy = self._input_check is not None and not self._input_check.done()
+        is_due = generation > self._checked_generation and 0 in self._context.all_ranks
+        if self._context.spec.inputs and is_due and not is_busy:
+            self._checked_generation = generation
+            self._input_check = start_thread(self._report_changed_inputs)
+
+    def _report_changed_inputs(self) -> None:
+        # Imported late, because most jobs have no inputs.
+        from workers.preparation.inputs import find_input_change
+
+        for job_input in self._context.spec.inputs:
+            with contextlib.suppress(Exception):  # an outage of storage is no change
+                if change := find_input_change(self._preparation, job_input):
+                    self._context.notes.add_once(0, *change)
 
     def _record_failure(self, error: Exception) -> None:
         self.input_changed = isinstance(error, ChangedInput)

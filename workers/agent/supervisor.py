@@ -196,6 +196,7 @@ class AgentSupervisor:
             await self._pause()
             try:
                 if self._ranks.living:
+                    self._parts.setup.check_inputs(self._ranks.generation)
                     read_progress(self._parts)
                 await self._generations.free_old_copies()
                 await self._generations.check_success_files()

@@ -29,6 +29,7 @@ from pathlib import Path
 
 from keepstep.common.formatting import format_mib_or_gib
 from keepstep.protocol.node_files import read_job_text
+from keepstep.protocol.reasons import EventReason
 from workers.contract.group_spec import InputSpec
 from workers.preparation.cache import ROOT, set_writable
 from workers.preparation.context import (
@@ -157,20 +158,46 @@ def _list_and_check(
         recorded = _read_record(url, job_input)  # another node may have been faster
     recorded = recorded or listing
     _require_same(job_input, recorded, listing)
-    if additions := describe_difference(recorded, listing):
-        effect = "The script may see them" if source.in_place else "The job does not get them"
-        preparation.changed_inputs[job_input.name] = (
-            f"inputs.{job_input.name} has files that it lacked at the job's first start: "
-            f"{additions}. {effect}"
-        )
     return recorded
 
 
-def _require_same(job_input: InputSpec, recorded: InputListing, listing: InputListing) -> None:
-    """Raise ChangedInput if a ``recorded`` file is gone or has changed. New files don't count."""
+def find_input_change(
+    preparation: PreparationContext, job_input: InputSpec
+) -> tuple[EventReason, str] | None:
+    """Return the event for an input that differs from the job's first start.
+
+    Raises the errors of storage.
+    """
+    source = open_input_source(job_input, preparation.job_variables)
+    recorded = _read_record(preparation.spec.storage_url, job_input)
+    if recorded is None:  # the storage is not mounted
+        return None
+    try:
+        listing = source.listing()
+        # A file that is gone or changed matters more than a new one.
+        difference = _describe_loss(recorded, listing) or describe_difference(recorded, listing)
+    except UnusableJob as damage:
+        difference = str(damage)
+    if difference is None:
+        return None
+    text = f"inputs.{job_input.name} has changed since the job first started: {difference}"
+    if not source.in_place:
+        return EventReason.NOTICE, f"{text}. The script reads the node's copy of the old data"
+    return EventReason.STATE_CHANGED, (
+        f"{text}. If the script reads that file, the restart may repeat or miss samples. "
+        "Keep inputs unchanged while a job runs"
+    )
+
+
+def _describe_loss(recorded: InputListing, listing: InputListing) -> str | None:
+    """Name a ``recorded`` file that is gone or has changed. New files don't count."""
     still_there = {path: listing[path] for path in recorded.keys() & listing.keys()}
-    changed = describe_difference(recorded, still_there)
-    if changed is not None:
+    return describe_difference(recorded, still_there)
+
+
+def _require_same(job_input: InputSpec, recorded: InputListing, listing: InputListing) -> None:
+    """Raise ChangedInput if a ``recorded`` file is gone or has changed."""
+    if changed := _describe_loss(recorded, listing):
         raise ChangedInput(
             f"{job_input.url} has changed since the job first started: {changed}. "
             "KeepStep does not resume on other data. "

@@ -5,6 +5,7 @@ import errno
 import json
 import os
 import shutil
+import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
@@ -127,7 +128,8 @@ def test_an_added_file_only_warns_and_no_copy_has_it(data_url: str, new_node: Ca
     new_node().prepare(given := job_with_input(tmp_path, data_url))
     write_files(data_url, {"0": b"new"})
     (node := new_node()).prepare(replace(given, attempt=2, first_generation=3))
-    assert "'0' is new" in node.preparations[-1].changed_inputs["data"]
+    reason, text = inputs.find_input_change(node.preparations[-1], given.inputs[0])
+    assert (reason, "'0' is new" in text) == ("Notice" if "://" in data_url else "StateChanged", True)
     assert ("0" in read_input_files(node)) == ("://" not in data_url)
 
 
@@ -252,3 +254,35 @@ def test_an_agent_reports_changed_data(tmp_path: Path) -> None:
     assert (refused.problem_kind, refused.input_changed, "'empty' is gone" in refused.problem) == (FailureClass.USER, True, True)
     retry = asyncio.run(status(local_spec(tmp_path / "retry", parent_url=str(tmp_path / "job"), **fields)))
     assert [reason for _, reason, text in retry.notes if "'empty' is gone" in text] == ["Notice"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("change", "words"),
+    [
+        pytest.param(lambda data: (data / "part-4.txt").touch(), "'part-4.txt' is new", id="added"),
+        pytest.param(lambda data: (data / "empty").rename(data / "0"), "'empty' is gone", id="removed"),
+        pytest.param(lambda data: (data / "a.txt").write_text("longer"), "'a.txt' has 6 bytes", id="changed"),
+    ],
+)
+def test_a_restart_in_place_names_the_changed_file_and_does_not_wait_for_that(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, change: Callable[[Path], object], words: str
+) -> None:
+    given = local_spec(tmp_path / "job", inputs=(InputSpec("data", write_files(str(tmp_path / "data"))),), command=("sleep", "60"))
+    answers, find = threading.Event(), inputs.find_input_change
+    monkeypatch.setattr(inputs, "find_input_change", lambda *arguments: answers.wait(30) and find(*arguments))
+
+    async def restart() -> Any:
+        async with led(given) as group:
+            (agent,) = group.agents
+            await group.launch()
+            change(tmp_path / "data")
+            await group.launch()
+            assert (agent.ranks.generation, bool(agent.ranks.living)) == (1, True)
+            answers.set()
+            await group.until(lambda: agent.status().notes, checkpointing=False)
+            return agent.status()
+
+    status = asyncio.run(restart())
+    assert [reason for _, reason, text in status.notes if words in text] == ["StateChanged"]
+    assert not status.problem

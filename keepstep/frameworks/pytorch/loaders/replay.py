@@ -74,6 +74,11 @@ BATCH_DIFFERS_WARNING = (
     "and keep no other changing state in the dataset, its sampler or its collator. "
     "Draw from the global random generators. If a stream's workers do, make them not persistent"
 )
+LENGTH_DIFFERS_WARNING = (
+    "Batch {number} of epoch {epoch} differs from before the restart, because the dataset has "
+    "{now} samples instead of {before}. This epoch may repeat some samples and miss others. "
+    "Keep the data unchanged while the job runs, or give the script a fixed list of files"
+)
 
 
 class DataPosition:
@@ -101,6 +106,7 @@ class DataPosition:
         # Three random states: before the epoch, and before each of its last two batches.
         self._rng_states: list[Any] = []
         self._last_batch_sample: list[torch.Tensor] = []
+        self._sample_count = 0  # in the datasets, when the epoch began; 0 for streams
         self._seeker = LoaderSeeker()
         self._persistent_dataset: Any = None  # see ``find_persistent_dataset``
         self._dataset_state_at_epoch_start: Any = None
@@ -121,6 +127,7 @@ class DataPosition:
         }
         self._set_generators(loaded.get("own", {}))
         self._loader_ids = {id(getattr(loader, "base_dataloader", loader)) for loader in loaders}
+        self._sample_count = sum(map(_count_samples, loaders))
         resumes_midway = self.taken and self._rng_states
         if not resumes_midway:
             # A new epoch begins. No batch has been read, so all three random states are equal.
@@ -133,7 +140,11 @@ class DataPosition:
             with self._replaying():
                 self._replay(numbered_batches)
             if resumes_midway and loaded and loaded["checksum"] != self._checksum():
-                self._warn("data", BATCH_DIFFERS_WARNING.format(number=self.taken, epoch=epoch))
+                now, before = self._sample_count, loaded.get("samples", self._sample_count)
+                text = BATCH_DIFFERS_WARNING if now == before else LENGTH_DIFFERS_WARNING
+                self._warn(
+                    "data", text.format(number=self.taken, epoch=epoch, now=now, before=before)
+                )
         before_batch = self._get_rng_state()
         for _, batch in numbered_batches:
             # A snapshot saves a checksum of this sample, which a replay compares.
@@ -325,6 +336,7 @@ class DataPosition:
             "marks": list(self._rng_states),
             "own": self._generator_states(),
             "checksum": self._checksum(),
+            "samples": self._sample_count,
             "anchor": self._advance_anchor(),
             "dataset": dataset_state,
         }
@@ -343,6 +355,12 @@ class DataPosition:
     def forget_random_states(self) -> None:
         """Keep only the place in the epoch, of a loaded position that another rank has saved."""
         self.load_state_dict(self.loaded_state | {"marks": [], "workers": {}})
+
+
+def _count_samples(loader: Any) -> int:
+    """Return 0 for a stream, whose ``len`` may be a guess, or may read all of it."""
+    dataset: Any = getattr(loader, "dataset", ())
+    return len(dataset) if not isinstance(dataset, IterableDataset) and has_length(dataset) else 0
 
 
 def _is_known_wrapper(loader: Any) -> bool:

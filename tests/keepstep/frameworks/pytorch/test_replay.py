@@ -144,3 +144,17 @@ def test_the_loaders_of_other_threads_work_as_they_do_alone() -> None:
     position.load_state_dict(position.state_dict() | {"worker_starts": {"other": 1}})
     with suppress_loaders(), position.count_worker_starts(), ThreadPoolExecutor(1) as pool:
         assert pool.submit(read).result() == alone
+
+
+@pytest.mark.parametrize(("is_old_state", "words"), [(False, "600 samples instead of 480"), (True, "Set the random seed")])
+def test_a_batch_that_differs_is_blamed_on_the_datasets_length(is_old_state: bool, words: str) -> None:
+    warnings: list[str] = []
+    before, after = (DataPosition(lambda _, text: warnings.append(text), None, nullcontext) for _ in range(2))
+    small, grown = (DataLoader(range(count), batch_size=8, shuffle=True) for count in (480, 600))
+    list(zip(range(5), before.batches(small, [small], 0), strict=False))
+    state = before.state_dict()
+    if is_old_state:
+        del state["samples"]
+    after.load_state_dict(state)
+    next(after.batches(grown, [grown], 0))
+    assert [words in text for text in warnings] == [True]
