@@ -115,7 +115,7 @@ class EventReason(StrEnum):
     SNAPSHOTS_DEGRADED = "SnapshotsDegraded"
     """snapshots are missing, or lack memory or time. Failures cost more"""
     SAVING_OVERDUE = "SavingOverdue"
-    """the job trains, but its checkpoints have stopped"""
+    """the job trains, but its checkpoints have stopped, or its storage is full"""
 
     # Wrong or slow
     DIVERGED = "Diverged"

@@ -125,6 +125,10 @@ def describe_overdue_saves(job: Job) -> JobNeed | None:
     lag = job.save_lag
     if lag.overdue_since is None or job.state is not JobState.RUNNING:
         return None
+    if lag.is_storage_full:
+        what = f"{job.name} trains, but its storage is full"
+        remedy = "Free some space, or raise the quota. KeepStep keeps trying"
+        return JobNeed("storage_full", lag.overdue_since, what, excerpt(lag.cause), remedy)
     what = f"{job.name} trains, but has saved no checkpoint for {lag.steps:,} steps"
     remedy = "Check the storage and the nodes' shared memory. KeepStep keeps trying"
     return JobNeed("unsaved", lag.overdue_since, what, excerpt(lag.cause), remedy)

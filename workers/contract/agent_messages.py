@@ -200,6 +200,7 @@ class StorageStatus:
     read_problem: str | None = None
     write_problem: str | None = None
     is_probing: bool = False
+    is_full: bool = False  # ``write_problem`` is a full disk or quota
 
 
 @dataclass(frozen=True)

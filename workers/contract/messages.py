@@ -561,6 +561,7 @@ class GroupReport:
     checkpoint_step: int | None = None  # of the newest usable checkpoint of this attempt
     unsaved: str | None = None  # why the final state is not in storage
     waits_for_storage: bool = False  # ``message`` says why
+    is_storage_full: bool = False  # a write has failed for that, and none has worked since
     ended_at: float | None = None
     nodes: NodeReport | None = None  # None until the coordinator has found its agents
     timesheet: Timesheet | None = None  # likewise; it grows without a new ``version``

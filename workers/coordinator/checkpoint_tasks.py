@@ -208,6 +208,7 @@ class CheckpointCommitter:
             _describe_write_error(error, url),
             unwanted=isinstance(error, WriteAbandonedError),
             storage_away=_is_from_storage(error, url),
+            storage_full=isinstance(error, StorageFull),
             fenced=isinstance(error, Fenced),
         )
 

@@ -233,6 +233,9 @@ class CoordinatorCore:
             reason=ending.reason.value if ending else "",
             message=message,
             waits_for_storage=group.state.storage_wait is not None,
+            is_storage_full=(
+                group.checkpointing.save_lacks_space or group.checkpointing.node_lacks_space
+            ),
             ranks=reported_ranks,
             step=_find_slowest_step(ranks),
             best_step=group.progress.best_step,

@@ -212,6 +212,8 @@ def apply_task_results(group: Group, observation: GroupObservation, now: float) 
 
     Return also the tasks that follow at once.
     """
+    node_lacks_space = any(status.storage.is_full for status in observation.statuses)
+    group = group.with_checkpointing(node_lacks_space=node_lacks_space)
     next_tasks: tuple[CheckpointTask, ...] = ()
     for result in observation.task_results:
         match result:
@@ -241,7 +243,7 @@ def _apply_saved(group: Group, result: CheckpointSaved, now: float) -> GroupWith
     if result.late and group.ending is None and not may_commit:
         return group, (PruneCheckpoints((record.url,)),)
     # A success ends the backoff after failed saves.
-    group = group.with_checkpointing(failures=0, retry_at=0.0, missed=False)
+    group = group.with_checkpointing(failures=0, retry_at=0.0, missed=False, save_lacks_space=False)
     if group.state.storage_wait is not None and may_commit:  # storage works again
         group = group.with_state(storage_wait=None, since=now)
     if any(known.url == record.url for known in group.inventory.checkpoints):
@@ -347,7 +349,9 @@ def _apply_failed_save(group: Group, task: SaveCheckpoint, failed: TaskFailed, n
     if not (failed.unwanted or failed.unusable):
         failures = group.checkpointing.failures + 1
         group = group.with_checkpointing(
-            failures=failures, retry_at=now + checkpoint_backoff_s(failures)
+            failures=failures,
+            retry_at=now + checkpoint_backoff_s(failures),
+            save_lacks_space=failed.storage_full or group.checkpointing.save_lacks_space,
         )
     # Storage may be full, and only a read-back lets old checkpoints go. So repeat a failed one.
     if all(check.url != group.checkpointing.read_back for check in group.inventory.checks):

@@ -124,6 +124,7 @@ class SaveLag:
     write_s: float = 0.0  # of the slowest checkpoint so far
     cause: str = ""  # the job's last error
     overdue_since: float | None = None
+    is_storage_full: bool = False  # then saving is overdue at once
 
 
 @dataclass(frozen=True, slots=True)

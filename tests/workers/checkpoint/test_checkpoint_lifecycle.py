@@ -241,6 +241,19 @@ def make_read_only(place: Path) -> str:
     return "Read-only file system. Check its permissions"
 
 
+async def test_a_full_disk_is_known_from_the_first_failed_checkpoint_to_the_next_good_one(
+    small_disk: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(checkpoint_schedule, "RETRY_S", 0.05)
+    async with led(local_spec(small_disk, every_steps=10, keep_last=2)) as group:
+        await group.launch()
+        fill_up(small_disk)
+        await group.until(lambda: group.group.checkpointing.failures)
+        assert group.group.checkpointing.save_lacks_space
+        (small_disk / "filler").unlink()
+        await group.until(lambda: not group.group.checkpointing.save_lacks_space)
+
+
 @pytest.mark.parametrize("spoil", [fill_up, use_up_inodes, make_read_only])
 def test_a_disk_that_takes_no_more_costs_the_checkpoint_and_nothing_else(small_disk: Path, spoil: Callable[[Path], str]) -> None:
     async def run() -> None:

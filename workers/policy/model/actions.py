@@ -86,6 +86,7 @@ class TaskFailed:
     # A snapshot of this step is damaged or gone, so only another step can be saved.
     unusable: bool = False
     storage_away: bool = False  # it gave an error, hung, was full or was not mounted
+    storage_full: bool = False  # or the quota is used up
     fenced: bool = False  # a successor owns the job's folder, so no other try can work
 
 
@@ -141,6 +142,8 @@ class CheckpointState:
     failed: tuple[int, int] = (-1, 0)
     failures: int = 0  # failed saves in a row
     retry_at: float = 0.0  # earliest next save
+    save_lacks_space: bool = False  # a save has found the storage full, and none has worked since
+    node_lacks_space: bool = False  # the last probe of some node has found it full
     # URL of the last checkpoint that was read back, whatever its result.
     read_back: str | None = None
 

@@ -110,6 +110,7 @@ def watch_saving(
 ) -> None:
     """Update how far checkpoints lag. Add an event when they are overdue, or resume.
 
+    A full storage counts at once, whoever saves the job's state.
     The job must already have the other facts of the report.
     """
     job = decision.job
@@ -121,6 +122,10 @@ def watch_saving(
     protection = job.protection.report
     if report.phase is not GroupPhase.RUNNING:
         lag = replace(lag, counted_step=None)  # counting begins again with a later report
+    elif report.is_storage_full and not report.waits_for_storage:  # a wait has its own notice
+        lag = replace(lag, is_storage_full=True, overdue_since=old.overdue_since or decision.now)
+    elif old.is_storage_full:
+        lag = replace(lag, is_storage_full=False, overdue_since=None)
     elif protection is None or protection.level is not ProtectionLevel.SNAPSHOTS:
         decision.update_job(save_lag=SaveLag(write_s=lag.write_s))  # KeepStep saves nothing
         return
@@ -198,6 +203,11 @@ def _lacks_checkpoint(job: Job, lag: SaveLag, cost: SaveCost, now: float) -> boo
 
 
 def _describe_overdue(job: Job, lag: SaveLag) -> str:
+    if lag.is_storage_full:
+        return (
+            "the job's storage is full, or its quota is used up. The job trains on, but cannot "
+            "save. Free some space, or raise the quota"
+        )
     cause = f"Last error: {lag.cause}" if lag.cause else "No error was reported"
     return (
         f"the job has trained to step {job.step}, but its checkpoints are overdue. "

@@ -10,6 +10,7 @@ from orchestrator.jobs.model.actions import JobUpdate
 from orchestrator.jobs.rules.insights.advice import select_job_warnings
 from orchestrator.jobs.rules.lifecycle.report_validation import EVENT_REASONS
 from orchestrator.notifications.rules import build_job_notifications
+from orchestrator.status.rules import find_job_need
 from tests.orchestrator.decisions import decide, running
 from tests.orchestrator.make import NOW, attempt, group_view, spec
 from workers.contract.messages import RankReport, RankState, SafeSteps, SaveProgress
@@ -24,6 +25,7 @@ def train(
     steps: Iterable[int] = range(20, 1000, 20),
     step_s: float = 1.0,
     level: ProtectionLevel = ProtectionLevel.SNAPSHOTS,
+    full: range = range(0),
     **checkpoint: Any,
 ) -> list[JobUpdate]:
     """Return the decisions with events. Reports are an hour apart, which must not matter."""
@@ -32,7 +34,7 @@ def train(
         facts = {"safe": SafeSteps(step, step, step), "save_costs": MeasuredSaves(1, 0.01, 0.001)}
         ranks = tuple(RankReport(n, n, f"n{n}", 0, 0, 1, RankState.RUNNING, step_seconds=step_s, **facts) for n in range(2))
         view = group_view(
-            version=version, ranks=ranks, step=step, checkpoint_step=stored(step), 
+            version=version, ranks=ranks, step=step, checkpoint_step=stored(step), is_storage_full=step in full,
             saving=SaveProgress(1, written(step), 10**6) if written(step) else None,
             protection=ProtectionState(report=ProtectionReport(level, "", "")),
         )  # fmt: skip
@@ -51,6 +53,8 @@ def stuck_at(first: int, last: int = 10**6) -> StepOf:
     [
         pytest.param({}, [], id="healthy"),
         pytest.param({"stored": stuck_at(100, 700)}, [320, 700], id="checkpoints stop and return"),
+        pytest.param({"full": range(40, 160)}, [40, 160], id="a full storage"),
+        pytest.param({"full": range(40, 160), "level": ProtectionLevel.OWN_CHECKPOINTS}, [40, 160], id="a full storage without snapshots"),
         pytest.param({"stored": stuck_at(0)}, [240], id="never a checkpoint"),
         pytest.param({"stored": lambda step: step // 400 * 400}, [240, 400, 620, 800], id="two episodes"),
         pytest.param({"stored": lambda step: 15 if step < 500 else 5}, [240], id="a rollback saves nothing"),
@@ -79,3 +83,12 @@ def test_the_owner_learns_the_risk_and_the_end() -> None:
     assert [select_job_warnings(each.job, begun.events)[0].message.startswith("This is over") for each in (begun, ended)] == [False, True]
     assert build_job_notifications(ended) == []
     assert "SavingOverdue" not in EVENT_REASONS  # a job cannot forge it
+
+
+def test_a_full_storage_needs_action_until_a_write_works() -> None:
+    begun, ended = train(full=range(40, 160))
+    (notification,) = build_job_notifications(begun)
+    assert "its storage is full" in notification.text
+    assert find_job_need(begun.job, (), NOW).kind == "storage_full"
+    assert find_job_need(ended.job, (), NOW) is None
+    assert select_job_warnings(ended.job, begun.events)[0].message.startswith("This is over")
