@@ -38,6 +38,7 @@ from keepstep.patches.patch import PatchMismatch
 from keepstep.protocol.node_files import write_atomically
 from keepstep.protocol.rank_config import read_environment
 from keepstep.system.accelerators.vendors import listed_gpus
+from keepstep.system.nfs import revalidate
 
 MAX_BYTES = 2 << 30  # a script with ever new shapes must not fill the storage
 CHECKSUM_BYTES = 4
@@ -59,7 +60,8 @@ class CompilationCache:
     def get(self, key: str) -> bytes | None:
         """Return an entry; None if it is missing or damaged."""
         try:
-            stored = (self._path / key).read_bytes()
+            # GPUs may deadlock if only some nodes find an entry.
+            stored = revalidate(self._path / key).read_bytes()
         except OSError:
             return None
         value = stored[CHECKSUM_BYTES:]

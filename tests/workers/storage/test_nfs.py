@@ -199,3 +199,11 @@ def test_a_rank_sees_the_model_that_another_has_copied(head: Machine, node: Mach
     node(source.write_text, "weights")
     node(shutil.copy, source, target)
     assert head(copy_atomically, str(source), str(target))
+
+
+@pytest.mark.exhaustive
+def test_all_nodes_find_a_function_that_jax_has_just_compiled(head: Machine, node: Machine, home: Path) -> None:
+    cache = pytest.importorskip("keepstep.frameworks.jax.distributed").CompilationCache(home / "cache")
+    assert head(cache.get, "step") is None
+    node(cache.put, "step", b"code")
+    assert head(cache.get, "step") == b"code"
