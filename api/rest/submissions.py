@@ -14,7 +14,6 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import IO, Any
 
-import yaml
 from fastapi import Request
 from fastapi.concurrency import run_in_threadpool
 from pydantic import ValidationError
@@ -26,6 +25,7 @@ from api.rest.dependencies import InjectedUseCases
 from api.rest.openapi import BODIES
 from keepstep.client.errors import BadInput
 from keepstep.client.submission import job_file
+from keepstep.client.submission.yaml_text import format_yaml
 from keepstep.common.secrets import find_written_secret
 from keepstep.common.validation import MAX_ENTRIES, MAX_PACKED, MAX_UNPACKED
 from keepstep.schemas import FieldProblem
@@ -67,7 +67,7 @@ class JobSubmission:
 
 def describe_body() -> dict[str, Any]:
     """Return the three kinds of request body for ``openapi_extra``."""
-    example = yaml.safe_dump(BODIES["JobSpec"], sort_keys=False)
+    example = format_yaml(BODIES["JobSpec"])
     parts = {
         name: {"type": "string", "format": "binary", "description": text}
         for name, text in PARTS.items()

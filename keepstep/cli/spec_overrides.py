@@ -1,7 +1,7 @@
 """Parses the settings of `--set FIELD=VALUE`.
 
-Values are YAML, read as the type of the field: `env.LR=1e-4` is text, `timeouts.grace_s=1e1` is a
-number.
+A value is YAML only if it is a list, a mapping or in quotes. The server reads any other as the type
+of its field: `env.LR=1e-4` is text, `timeouts.grace_s=1e1` is a number.
 """
 
 from __future__ import annotations
@@ -9,12 +9,11 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Iterable
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
-import yaml
-
 from keepstep.client.errors import BadInput
-from keepstep.client.submission.job_file import RestrictedYamlLoader, explain_yaml_error
+from keepstep.client.submission.yaml_text import BadYamlError, parse_scalar, parse_yaml
 from keepstep.common.env_expansion import escape_dollars
 from keepstep.common.field_paths import TWICE
 
@@ -22,47 +21,9 @@ if TYPE_CHECKING:
     from keepstep.schemas import FieldProblem
 
 WRONG_FORM = "must have the form FIELD=VALUE, such as env.LR=1e-4 or checkpoint.every_steps=50"
-# PyYAML reads such a number as text if it lacks a point or a sign.
-NUMBER = re.compile(r"[-+]?\d+(\.\d*)?[eE][-+]?\d+")
-# The fields of a job spec that hold text. A test compares them with the server's spec.
-TEXT_FIELDS: dict[str, type] = {
-    **dict.fromkeys(
-        (
-            "name",
-            "working_dir",
-            "bundle",
-            "start_from.job",
-            "start_from.path",
-            "checkpoint.storage",
-            "runtime.python",
-            "max_parallel.label",
-        ),
-        str,
-    ),
-    **dict.fromkeys(
-        (
-            "command",
-            "success.files",
-            "trial.pauses",
-            "resources.gpu_type",
-            "runtime.packages",
-            "runtime.setup",
-        ),
-        list,
-    ),
-    **dict.fromkeys(
-        ("env", "secrets", "labels", "inputs", "outputs", "resources.node_labels"), dict
-    ),
-    "after": list,
-}
 QUOTED = re.compile(r"""(["']).*\1""", re.DOTALL)
-
-
-class _TextLoader(RestrictedYamlLoader):
-    """Loads every scalar except null as text."""
-
-
-_TextLoader.yaml_implicit_resolvers = {"n": [("tag:yaml.org,2002:null", re.compile("null$"))]}
+# Text that begins with a bracket needs no quotes here, as in env.CONFIG={"layers": 2}.
+FREE_TEXT = re.compile(r"name$|(env|secrets|labels)\.")
 
 
 def parse_changes(settings: Iterable[str]) -> dict[str, Any]:
@@ -100,45 +61,26 @@ def _read_from_environment(name: str) -> str:
     return escape_dollars(os.environ[variable]) if section == "env" else os.environ[variable]
 
 
-def _find_text_type(name: str) -> type | None:
-    """Return str, list or dict if the field is a text or a collection of texts, or else None."""
-    # First come the nested values that ``TEXT_FIELDS`` does not list, such as ``env.NAME``.
-    if name.startswith(("env.", "secrets.", "labels.", "resources.node_labels.")) or name in (
-        "sweep.metric.name",
-        "restart.resume.when",
-    ):
-        return str
-    if name.startswith("sweep.parameters.") or name == "restart.resume.args":
-        return list
-    if name == "sweep.parameters":  # only the client knows this section
-        return dict
-    return TEXT_FIELDS.get(name)
-
-
 def _parse_value(name: str, text: str) -> Any:
-    """Parse the text of `--set NAME=TEXT` as the type of that field. Raises ValueError."""
+    """Parse the text of `--set NAME=TEXT`. Raises ValueError."""
     if not name:
         raise ValueError(WRONG_FORM)
-    text_type = _find_text_type(name)
-    # A command that is not a YAML list is a command line.
+    # A command that is not a YAML list is a command line, which may have quotes of its own.
     if name == "command" and not text.lstrip().startswith("["):
         return text
-    # Text stays as it is written, unless it is null or in quotes.
-    if text_type is str and text != "null" and not QUOTED.fullmatch(text):
+    if text == "null" or QUOTED.fullmatch(text):
+        with suppress(BadYamlError):  # it may only look like a quoted string
+            return parse_yaml(text)[0]
+    if FREE_TEXT.match(name):
         return text
+    if not text.lstrip().startswith(("[", "{")):
+        return parse_scalar(text) if text else None
     try:
-        # In a field for text, ``_TextLoader`` keeps a value such as 1e-4 or true as text.
-        value = yaml.load(text, RestrictedYamlLoader if text_type is None else _TextLoader)
-    except yaml.YAMLError as error:
-        # The text only looked like a quoted YAML string, so keep it as it is written.
-        if text_type is str:
-            return text
+        value, duplicate_keys = parse_yaml(text)
+    except BadYamlError as error:
         raise ValueError(
-            "is not valid YAML; quote text that has special characters "
-            f"({explain_yaml_error(error)})"
+            f"is not valid YAML; quote text that has special characters ({error})"
         ) from None
-    # PyYAML reads a number such as 1e4 as text.
-    if isinstance(value, str) and text_type is None and NUMBER.fullmatch(value):
-        number = float(value)
-        return int(number) if number.is_integer() else number
+    if duplicate_keys:
+        raise ValueError("has a key twice; remove one")
     return value

@@ -122,7 +122,7 @@ class Client(NodeClient, AccountClient, TargetClient):
         by_size = sorted(specs, key=lambda spec: len(str(spec)))
         for spec in (by_size[0], by_size[-1], specs[0]):
             chosen = self._server.post("/jobs/plan", spec, idempotent=True)["chosen"]
-        base_name = (loaded.spec.get("name") or chosen["name"])[: sweeps.MAX_NAME]
+        base_name = str(loaded.spec.get("name") or chosen["name"])[: sweeps.MAX_NAME]
         name = self._choose_sweep_name(base_name, specs[-1]["labels"])
         named = (sweeps.name_job(spec, name) for spec in specs)
         return [self._server.post("/jobs", spec, sweeps.hash_spec(spec)) for spec in named]

@@ -24,6 +24,7 @@ from keepstep.client.client import FINAL, POLL_S, Client
 from keepstep.client.errors import ApiError, BadInput, ServerDown
 from keepstep.client.submission.job_file import LoadedJobSpec, read_job_file
 from keepstep.common.formatting import format_number, format_quantity
+from keepstep.common.written_numbers import read_number
 from keepstep.protocol.reasons import Reason
 from keepstep.protocol.report import is_serving_role
 from keepstep.studies import compare, precision, preflight, resume, scaling
@@ -106,7 +107,8 @@ class StudyRunner:
     def describe_limits(self) -> str:
         """Return what the study may use at most."""
         gpus = sum(
-            _count_nodes(spec) * spec["resources"].get("gpus_per_node", 0) for spec in self.planned
+            _count_nodes(spec) * read_number(spec["resources"].get("gpus_per_node", 0))
+            for spec in self.planned
         )
         hours = (gpus or sum(map(_count_nodes, self.planned))) * self._options.minutes / 60
         return (
@@ -140,7 +142,7 @@ class StudyRunner:
 
     def _run_trial(self, spec: Spec) -> Trial:
         # The server stores the key, and a short secret could be guessed from its hash.
-        public_spec = spec | {"secrets": sorted(spec.get("secrets", ()))}
+        public_spec = spec | {"secrets": sorted(spec.get("secrets") or ())}
         digest = hashlib.sha256(json.dumps(public_spec, sort_keys=True).encode()).hexdigest()
         if digest not in self._trials:
             trials = (self._find_or_run(spec, f"study-{digest}-{number}") for number in count())
@@ -266,7 +268,7 @@ def _outlast_outages(call: Callable[[], T]) -> T:
 
 
 def _count_nodes(spec: Spec) -> int:
-    return int(spec["resources"].get("nodes", 1))
+    return int(read_number(spec["resources"].get("nodes", 1)))
 
 
 def _name_after_files(jobs: Sequence[JobSource]) -> list[str | None]:

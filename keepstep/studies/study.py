@@ -328,4 +328,4 @@ class Study:
 
 def change_sections(spec: Spec, **sections: Mapping[str, Any]) -> Spec:
     """Return ``spec`` with new values for some fields of its sections."""
-    return spec | {name: {**spec.get(name, {}), **fields} for name, fields in sections.items()}
+    return spec | {name: {**(spec.get(name) or {}), **fields} for name, fields in sections.items()}

@@ -10,8 +10,8 @@ from pathlib import Path
 from string import Formatter
 from typing import Any
 
-import yaml
 from pydantic import TypeAdapter, ValidationError
+from ruamel.yaml import YAML, YAMLError
 
 from workers.health.check_runner import CHECKS
 from workers.health.recording import Frame, Recording, apply_merge_patch
@@ -130,8 +130,8 @@ def load_recording(path: Path) -> Recording:
                 f"it has {info.st_size} bytes, and the limit is {RECORDING_BYTES}; "
                 "remove some frames"
             )
-        content = yaml.safe_load(path.read_text())
-    except (OSError, ValueError, RecursionError, yaml.YAMLError) as error:
+        content = YAML(typ="safe", pure=True).load(path.read_text())
+    except (OSError, ValueError, RecursionError, YAMLError) as error:
         raise HealthFileError(f"{path} cannot be read: {' '.join(str(error).split())}") from None
     frames: list[Frame] = _parse_content(path, list[Frame], content or [])
     problems = [

@@ -247,8 +247,7 @@ def record(
 
     To play the file on a node, copy it to devices/NODE.yaml in the server's state folder.
     """
-    import yaml
-
+    from keepstep.client.submission.yaml_text import format_yaml
     from workers.health.config_files import load_config
     from workers.health.probes import devices
 
@@ -256,9 +255,7 @@ def record(
         if not as_json:
             show.print_remark(f"recording for {seconds} s ...")
         for frame in devices.record_device(load_config(), seconds):
-            output.write(
-                yaml.safe_dump([frame], sort_keys=False, default_flow_style=None, width=140)
-            )
+            output.write(format_yaml([frame], inline_lists=True))
     show.print_result(
         {"file": str(file)},
         f"wrote {file}; to play it, copy it to devices/NODE.yaml in the server's state folder",

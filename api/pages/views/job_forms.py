@@ -5,10 +5,9 @@ PURE: a spec never makes the server read its own files or environment.
 
 from typing import Any
 
-import yaml
-
 from api.rest.submissions import validate_own_fields, validate_spec
 from keepstep.client.submission import job_file
+from keepstep.client.submission.yaml_text import format_yaml
 from keepstep.common.secrets import find_secrets
 from keepstep.schemas.jobs import DrillFault
 from orchestrator.jobs.model.entities import Job
@@ -73,7 +72,7 @@ def format_spec(spec: JobSpec) -> str:
         del fields["strategy"]
     if spec.env:
         fields["env"] |= dict.fromkeys(find_secrets(spec.env))
-    return yaml.safe_dump(fields, sort_keys=False, allow_unicode=True, width=120)
+    return format_yaml(fields)
 
 
 def parse_spec(use_cases: UseCases, text: str, bundle: str, parent: JobSpec | None) -> JobSpec:

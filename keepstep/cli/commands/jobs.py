@@ -154,7 +154,7 @@ def apply_submit_options(
                 "add a parameter with {range: [first, last]} to it instead"
             )
         spec["sweep"] = sweep
-    dependencies = spec.get("after", [])
+    dependencies = spec.get("after") or []
     if after and isinstance(dependencies, list):  # the server refuses anything else
         spec["after"] = [*dependencies, *map(_parse_dependency, after)]
     return replace(loaded, spec=spec)
@@ -308,9 +308,9 @@ def _print_spec_advice(loaded: LoadedJobSpec) -> None:
     spec = loaded.spec
     written_command = loaded.spec["command"]
     command = (
-        command_line.split_command(written_command)
-        if isinstance(written_command, str)
-        else written_command
+        [*map(str, written_command)]
+        if isinstance(written_command, list | tuple)
+        else command_line.split_command(str(written_command))
     )
     # ``split_command`` turns a line with shell syntax into the words of ``SHELL`` and then that
     # line.
@@ -322,7 +322,8 @@ def _print_spec_advice(loaded: LoadedJobSpec) -> None:
             "command: has shell syntax, so bash runs it, and each restart repeats the script's "
             "imports. A plain command is faster"
         )
-    secret_names = find_secrets(spec.get("env", {}))
+    env = {name: str(value) for name, value in (spec.get("env") or {}).items()}
+    secret_names = find_secrets(env)
     if secret_names:
         show.print_remark(
             f"env: move {', '.join(secret_names)} to `secrets`, which are encrypted in the "
@@ -340,11 +341,9 @@ def _print_spec_advice(loaded: LoadedJobSpec) -> None:
             "To upload that, add `working_dir: .`"
         )
     if len(command) == 1 and len(command[0].split()) > 1:
-        import yaml
+        from keepstep.client.submission.yaml_text import format_yaml
 
-        as_list = yaml.safe_dump(
-            command[0].split(), default_flow_style=True, width=10**6, allow_unicode=True
-        ).strip()
+        as_list = " ".join(format_yaml(command[0].split(), inline_lists=True).split())
         show.print_remark(
             f"command: names one program, {command[0]!r}, with spaces in its name; "
             f"to pass arguments, write `{as_list}`"

@@ -1,7 +1,6 @@
 """Reads a job spec, and finds the folder to upload with it.
 
-The YAML of job files and `--set` has only the values of JSON. Only the server validates the fields,
-because a client may be older than the server.
+Only the server validates the fields, because a client may be older than the server.
 
 A job file without ``working_dir`` may upload its own folder. But a job that runs code from its
 image or from shared storage uploads nothing, because its file may lie in a huge or private folder.
@@ -9,29 +8,25 @@ image or from shared storage uploads nothing, because its file may lie in a huge
 
 from __future__ import annotations
 
-import json
 import os
 import posixpath
 import shlex
 import sys
 from collections.abc import Mapping
-from contextlib import nullcontext, suppress
+from contextlib import nullcontext
 from dataclasses import dataclass
-from itertools import islice, pairwise
+from itertools import pairwise
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, ClassVar
-
-import yaml
+from typing import TYPE_CHECKING, Any
 
 from keepstep.client.errors import BadInput
 from keepstep.client.submission.bundle import FolderSurvey, check_bundle_limits, survey_folder
+from keepstep.client.submission.yaml_text import BadYamlError, parse_yaml
 from keepstep.common.env_expansion import escape_dollars
 from keepstep.common.field_paths import (
     TWICE,
     ChangeError,
-    KeyValuePairs,
     change_fields,
-    find_duplicate_keys,
     hide_misplaced_secret,
     is_variable_name,
 )
@@ -44,116 +39,7 @@ if TYPE_CHECKING:
     from keepstep.schemas import FieldProblem
 
 
-MAX_VALUES = 100_000
-TAGS = {
-    f"tag:yaml.org,2002:{name}" for name in ("null", "bool", "int", "float", "str", "seq", "map")
-}
-
-
-class RejectedYamlError(yaml.MarkedYAMLError):
-    """Valid YAML that is not accepted; ``problem`` says why."""
-
-
-class RestrictedYamlLoader(yaml.SafeLoader):
-    """Loads YAML without dates and similar types.
-
-    They have no place in JSON, and `name: 2026-01-31` means the text.
-    """
-
-    yaml_constructors: ClassVar = {
-        tag: make
-        for tag, make in yaml.SafeLoader.yaml_constructors.items()
-        if tag is None or tag in TAGS
-    }
-
-    def __init__(self, stream: str) -> None:
-        super().__init__(stream)
-        self._values_by_node: dict[yaml.Node | None, int] = {}  # with all aliases expanded
-
-    def compose_node(self, parent: yaml.Node | None, index: yaml.Node | int | None) -> yaml.Node:
-        """Compose a node as PyYAML does, unless its aliases make it huge or endless."""
-        event = self.peek_event()  # type: ignore[no-untyped-call]
-        node = super().compose_node(parent, index)
-        if not isinstance(event, yaml.AliasEvent):
-            below = sum(self._values_by_node[child] for child in _children(node))
-            self._values_by_node[node] = 1 + below
-        # An alias inside its own anchor has no count yet.
-        if self._values_by_node.get(node, MAX_VALUES) >= MAX_VALUES:
-            problem = f"more than {MAX_VALUES} values, counting all that an alias (*) stands for"
-            raise RejectedYamlError(problem=problem, problem_mark=event.start_mark)
-        return node
-
-    def get_single_data(self) -> Any:
-        """Load the document. PyYAML itself raises more than YAMLError, as for `!!int x`."""
-        try:
-            return super().get_single_data()
-        except (ValueError, LookupError, OverflowError, TypeError, RecursionError):
-            problem = "a number, boolean or escape is invalid, or it is nested too deeply"
-            raise RejectedYamlError(problem=problem) from None
-
-
-RestrictedYamlLoader.yaml_implicit_resolvers = {
-    first: [(tag, pattern) for tag, pattern in resolvers if tag in TAGS or tag.endswith(":merge")]
-    for first, resolvers in yaml.SafeLoader.yaml_implicit_resolvers.items()
-}
-
-
-def _children(node: yaml.Node | None) -> list[yaml.Node]:
-    if isinstance(node, yaml.MappingNode):
-        return [child for pair in node.value for child in pair]
-    return node.value if isinstance(node, yaml.SequenceNode) else []
-
-
-def explain_yaml_error(error: Exception) -> str:
-    """Say what is wrong and where, without quoting the line, which may hold a secret."""
-    if isinstance(error, RejectedYamlError) and error.problem_mark is None:
-        return str(error.problem)
-    if not isinstance(error, yaml.MarkedYAMLError) or error.problem_mark is None:
-        return "it is not UTF-8 text, or contains characters that YAML does not allow"
-    # PyYAML's other errors quote the alias or tag, which may be a secret that starts with * or !.
-    is_syntax_error = isinstance(error, yaml.scanner.ScannerError | yaml.parser.ParserError)
-    # The parser quotes the handle of a tag too, which is the `!ab!` of `!ab!cd`.
-    quotes_tag = "tag handle" in str(error.problem)
-    has_usable_message = isinstance(error, RejectedYamlError) or (
-        is_syntax_error and not quotes_tag
-    )
-    problem = (
-        error.problem
-        if has_usable_message
-        else "unknown alias (*) or tag (!); put text that starts with * or ! into quotes"
-    )
-    if error.context == "expected a single document in the stream":
-        problem = "a file can have only one job; remove this `---`"
-    return f"line {error.problem_mark.line + 1}, column {error.problem_mark.column + 1}: {problem}"
-
-
 MAX_FILE_CHARACTERS = 1024 * 1024  # characters of a job file; the server accepts as many bytes
-MAX_DUPLICATES = 200  # to report; aliases can repeat one very often
-# Their numbers become text, so that 0.10 and 007 stay what they are.
-AS_WRITTEN = ("command", "env")
-
-
-class _PairsLoader(RestrictedYamlLoader):
-    """Loads mappings as ``KeyValuePairs``, with the merge key `<<` as an ordinary name."""
-
-
-_PairsLoader.add_constructor(
-    "tag:yaml.org,2002:map",
-    lambda loader, node: KeyValuePairs(loader.construct_pairs(node, deep=True)),
-)
-_PairsLoader.add_constructor("tag:yaml.org,2002:merge", lambda loader, node: node.value)
-
-
-class _NumbersAsTextLoader(RestrictedYamlLoader):
-    """Loads numbers and booleans as they are written."""
-
-
-def _construct_text(loader: _NumbersAsTextLoader, node: Any) -> str:
-    return loader.construct_scalar(node)
-
-
-for _tag in ("int", "float", "bool"):
-    _NumbersAsTextLoader.add_constructor(f"tag:yaml.org,2002:{_tag}", _construct_text)
 
 
 @dataclass(frozen=True)
@@ -237,9 +123,9 @@ def survey_working_dir(folder: object, base: Path | None = None) -> FolderSurvey
 
     ``base``: where a relative path begins. Raises BadInput.
     """
-    if not (isinstance(folder, str | Path) and str(folder)):
+    if not (isinstance(folder, str | Path | int | float) and str(folder)):
         raise BadInput("must be a path, relative to the job file", field="working_dir")
-    return check_bundle_limits(survey_folder((base or Path()) / Path(folder).expanduser()))
+    return check_bundle_limits(survey_folder((base or Path()) / Path(str(folder)).expanduser()))
 
 
 def _fill_from_environment(spec: dict[str, Any], section: str) -> list[FieldProblem]:
@@ -296,8 +182,8 @@ def _parse_file(path: Path) -> dict[str, Any]:
         return parse_job_file(_read_text(path), str(path))
     except OSError as error:
         raise BadInput(f"{path}: cannot be read ({error.strerror})") from error
-    except UnicodeDecodeError as error:
-        raise BadInput(f"{path}: not valid YAML: {explain_yaml_error(error)}") from None
+    except UnicodeDecodeError:
+        raise BadInput(f"{path}: is not UTF-8 text; save it with that encoding") from None
 
 
 def parse_job_file(text: str, source: str) -> dict[str, Any]:
@@ -306,11 +192,9 @@ def parse_job_file(text: str, source: str) -> dict[str, Any]:
     ``source``: what errors call the text. Raises BadInput.
     """
     try:
-        spec, duplicate_fields = _load_spec(text)
-    except yaml.YAMLError as error:
-        raise BadInput(f"not valid YAML: {explain_yaml_error(error)}", field=source) from None
-    except RecursionError:
-        raise BadInput("is nested too deeply", field=source) from None
+        spec, duplicate_fields = parse_yaml(text)
+    except BadYamlError as error:
+        raise BadInput(f"not valid YAML: {error}", field=source) from None
     if not isinstance(spec, dict):
         raise BadInput("must be a mapping of fields such as framework and command", field=source)
     if duplicate_fields:
@@ -321,7 +205,7 @@ def parse_job_file(text: str, source: str) -> dict[str, Any]:
 
 
 def _read_text(path: Path) -> str:
-    with nullcontext(sys.stdin) if str(path) == "-" else path.open(encoding="utf-8") as file:
+    with nullcontext(sys.stdin) if str(path) == "-" else path.open(encoding="utf-8-sig") as file:
         text = file.read(MAX_FILE_CHARACTERS + 1)
     if len(text) > MAX_FILE_CHARACTERS:
         raise BadInput(
@@ -329,35 +213,6 @@ def _read_text(path: Path) -> str:
             "put long text into a file of working_dir"
         )
     return text
-
-
-def _load_spec(text: str) -> tuple[Any, list[str]]:
-    """Parse JSON or YAML. Return the spec, and the dotted names of the keys that occur twice.
-
-    JSON gets its own parser, because YAML would not join the two halves of an escaped emoji.
-    """
-    with suppress(ValueError, RecursionError):
-        spec = _keep_numbers_as_written(
-            json.loads(text), json.loads(text, parse_int=str, parse_float=str)
-        )
-        return spec, _list_duplicates(json.loads(text, object_pairs_hook=KeyValuePairs))
-    # It is not JSON. Parse the YAML three times: as usual, with numbers as they are written, and
-    # as pairs, which keeps duplicate keys.
-    spec = _keep_numbers_as_written(
-        yaml.load(text, RestrictedYamlLoader), yaml.load(text, _NumbersAsTextLoader)
-    )
-    return spec, _list_duplicates(yaml.load(text, _PairsLoader))
-
-
-def _list_duplicates(written: Any) -> list[str]:
-    return list(islice(find_duplicate_keys(written), MAX_DUPLICATES))
-
-
-def _keep_numbers_as_written(spec: Any, spec_with_text_numbers: Any) -> Any:
-    """Return ``spec`` with ``command`` and ``env`` from a parse that kept numbers as text."""
-    if not isinstance(spec, dict):
-        return spec
-    return spec | {name: spec_with_text_numbers[name] for name in AS_WRITTEN if name in spec}
 
 
 def needs_folder(spec: Mapping[str, Any], folder: Path) -> bool:

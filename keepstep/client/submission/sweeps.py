@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from keepstep.client.errors import BadInput
 from keepstep.common.env_expansion import escape_dollars
+from keepstep.common.written_numbers import read_number
 from keepstep.launcher.command.command_line import SHELL, split_command
 
 if TYPE_CHECKING:
@@ -88,7 +89,7 @@ def parse_sweep(section: object) -> Sweep:
 
 
 def _read_integer(section: Mapping[str, Any], name: str, allowed: range, default: int) -> int:
-    value = section.get(name, default)
+    value = read_number(section.get(name, default))
     if type(value) is not int or (name in section and value not in allowed):
         raise BadInput(
             f"must be a whole number from {allowed[0]} to {allowed[-1]}", field=f"sweep.{name}"
@@ -111,7 +112,7 @@ def _parse_parameter(name: str, written: object) -> Choices | Interval:
             field=field,
         )
     ((kind, ends),) = written.items()
-    # Ends that are not two numbers stay NaN, and so fail the next check. YAML reads 1e-4 as text.
+    # Ends that are not two numbers stay NaN, and so fail the next check.
     low = high = math.nan
     with suppress(TypeError, ValueError, OverflowError):
         low, high = map(float, ends if isinstance(ends, list | tuple) else ())
@@ -242,13 +243,13 @@ def expand_sweep(spec: Mapping[str, Any]) -> list[Spec]:
     """
     sweep = parse_sweep(spec.get("sweep"))
     for section in ("env", "labels"):
-        if not isinstance(spec.get(section, {}), dict):
+        if not isinstance(spec.get(section), dict | None):
             raise BadInput("must be a mapping of names to values", field=section)
     shared = {name: value for name, value in spec.items() if name != "sweep"}
     shared["max_parallel"] = {"label": NAME_LABEL, "jobs": sweep.max_parallel}
-    if type(spec.get("max_cost")) in (int, float):
-        shared["max_cost"] /= len(sweep.values)
-    labels = spec.get("labels", {}) | {NAME_LABEL: "", DIGEST_LABEL: hash_spec(spec)[:12]}
+    if type(max_cost := read_number(spec.get("max_cost"))) in (int, float):
+        shared["max_cost"] = max_cost / len(sweep.values)
+    labels = (spec.get("labels") or {}) | {NAME_LABEL: "", DIGEST_LABEL: hash_spec(spec)[:12]}
     specs = [
         fill_values(shared, values) | {"labels": labels | {NUMBER_LABEL: str(number)}}
         for number, values in enumerate(sweep.values)
@@ -279,7 +280,7 @@ def hash_spec(spec: Mapping[str, Any]) -> str:
 def fill_values(spec: Spec, values: Mapping[str, str]) -> Spec:
     """Return the spec with ``values`` in its environment, and for $NAME in its command."""
     # Values are literal in the command, so a dollar sign must not expand in ``env`` either.
-    env = spec.get("env", {}) | {name: escape_dollars(value) for name, value in values.items()}
+    env = (spec.get("env") or {}) | {name: escape_dollars(value) for name, value in values.items()}
     filled = spec | {"env": env}
     command = spec.get("command")
     if isinstance(command, str):

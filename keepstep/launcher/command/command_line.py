@@ -28,10 +28,42 @@ _SHELL_SYNTAX = re.compile(
     r"[|&;<>()$`*?{\n\r\\]|(?:^|\s)#|(?:^|[\s=])~|^\w+=|^(?:[.!]|cd|eval|exec|exit|source|time)(?:\s|$)"
 )
 _VARIABLE = re.compile(r"\$(?:\w+|\{\w+\})")
+# The alternatives without a name only skip escaped and quoted text.
+_LINE_BREAK = re.compile(
+    rf"""(?P<stray_backslash>(?<=\s)\\[ \t]|\\\ (?=--?\w))  # blanks or YAML hide its line break
+    | \\[\s\S] | '[^']*' | "(?:[^"\\]|\\[\s\S])*{POSSESSIVE}"
+    | (?:(?<!\S)\#.*|\n[ \t]*)+(?=(?P<next>.?))  # with the comments around it
+    """,
+    re.VERBOSE,
+)
+# A script in which indentation has another meaning: all of it is indented, or it has blocks.
+_INDENTED_SCRIPT = re.compile(r"\A\n*[ \t]|^[ \t]*(if|for|while|until|case) |[({]$", re.MULTILINE)
+# An indented line that only arguments would begin like: --lr 0.1, or lr=0.1 as for Hydra.
+_INDENTED_ARGUMENTS = re.compile(r"(?<!\\)\n([ \t]+-|([ \t]+[^\s=]+=\S*)+$)", re.MULTILINE)
+
+
+def join_lines(text: str, is_folded: bool = False) -> str:
+    """Join the lines of a command that a shell would run separately, though they are arguments.
+
+    These are lines that begin with an option, and indented ones among them. ``is_folded``: the
+    author has asked YAML for one line, so every indented line counts.
+    """
+    if "<<" in text:  # the lines of a here-document are data
+        return text
+    has_hanging_lines = is_folded or _INDENTED_ARGUMENTS.search(text)
+    joins_indented = has_hanging_lines and not _INDENTED_SCRIPT.search(text)
+
+    def join(match: re.Match[str]) -> str:
+        is_indented = match["next"] and match[0].endswith((" ", "\t"))
+        is_continued = match["next"] == "-" or (joins_indented and is_indented)
+        return " " if match["stray_backslash"] or is_continued else match[0]
+
+    return _LINE_BREAK.sub(join, text)
 
 
 def split_command(text: str) -> list[str]:
     """Return program and arguments. Raises ValueError if a quote is not closed."""
+    text = join_lines(text)
     # Join lines that end with a backslash, except inside quotes. The pattern matches each escaped
     # character and each literal quoted text as a whole, and we drop only the escaped newlines.
     joined = _LITERAL_TEXT.sub(

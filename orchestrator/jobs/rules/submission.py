@@ -29,6 +29,7 @@ from pydantic import ValidationError
 from keepstep.common.field_paths import ChangeError, change_fields, list_changes
 from keepstep.common.secrets import find_written_secret
 from keepstep.common.validation import is_hidden, is_plain_path
+from keepstep.common.written_numbers import read_number
 from keepstep.frameworks import registry
 from keepstep.frameworks.registry import BASES, FRAMEWORKS, find_strategy
 from keepstep.launcher.command.command_line import (
@@ -139,7 +140,7 @@ def add_project_defaults(fields: Mapping[str, Any], project: Project) -> dict[st
         merged[name] = merged[name] | own if is_section else own
     resources = merged.get("resources")
     # A default type must not refuse the jobs that need no GPU.
-    if isinstance(resources, dict) and not resources.get("gpus_per_node"):
+    if isinstance(resources, dict) and not read_number(resources.get("gpus_per_node")):
         defaulted_type = project.defaults.get("resources.gpu_type")
         if defaulted_type and resources.get("gpu_type") == defaulted_type:
             merged["resources"] = resources | {"gpu_type": []}

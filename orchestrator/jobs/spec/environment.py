@@ -20,6 +20,7 @@ from pydantic import (
 )
 
 from keepstep.common.secrets import has_url_secret
+from keepstep.launcher.command.command_line import join_lines
 from orchestrator.jobs.spec.sections import SpecSection
 from orchestrator.jobs.spec.value_types import STORED, make_spec_error
 
@@ -143,7 +144,7 @@ class Runtime(SpecSection):
         default=None,
         pattern=r"^3\.[1-9][0-9](\.[0-9]{1,3})?$",
         description=(
-            'Version of Python, in quotes: "3.10" or newer; null: the node\'s. '
+            "Version of Python, 3.10 or newer; null: the node's. "
             "uv finds it on the node's PATH, or downloads it."
         ),
     )
@@ -196,11 +197,21 @@ class Runtime(SpecSection):
         ),
     )
 
+    @field_validator("python", mode="before")
+    @classmethod
+    def _version_has_its_zero(cls, value: object) -> object:
+        if value in (3.1, 3.2):
+            raise make_spec_error(
+                f"got the number {value}, which may have lost a 0; "
+                f'write it in quotes, as "{value}0"'
+            )
+        return value
+
     @field_validator("setup", mode="before")
     @classmethod
     def _a_string_is_for_bash(cls, value: object) -> object:
         if isinstance(value, str):
-            return ("bash", "-eo", "pipefail", "-c", value)
+            return ("bash", "-eo", "pipefail", "-c", join_lines(value))
         return tuple(value) if isinstance(value, list) else value
 
     @field_validator("requirements")

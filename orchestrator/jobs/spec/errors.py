@@ -38,13 +38,14 @@ TEXT_BY_ERROR_TYPE: dict[
     str, str
 ] = {  # by pydantic's error type; the field's description adds the limit
     "missing": "is required",
-    "int_type": "must be a whole number (no quotes, no fraction, not true or false)",
+    "int_type": "must be a whole number, such as 1000 or 1e3",
     "int_from_float": "must be a whole number (no fraction)",
     "int_parsing": "must be a whole number",
     "int_parsing_size": "is out of range",
+    "bool_type": "must be true or false",
     "bool_parsing": "must be true or false",
     "enum": "is not one of the known values",
-    "float_type": "must be a number (no quotes, not true or false)",
+    "float_type": "must be a number, such as 1.5",
     "finite_number": "must be a finite number",
     "string_type": "must be a string; put it in quotes",
     "string_unicode": "must be valid Unicode without lone surrogates",

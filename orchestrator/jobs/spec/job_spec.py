@@ -1,7 +1,7 @@
 """The job spec, with its limits and rules. ``errors`` turns violations into messages. PURE.
 
-Invariants: types are strict (no field accepts "2" or true as a number); text is kept exactly as
-given; this version can run every spec that it accepts; a dumped spec validates to an equal one,
+Invariants: only ``conversion`` changes the type of a value; text is kept exactly as given;
+this version can run every spec that it accepts; a dumped spec validates to an equal one,
 except for the values of secrets, which are never dumped.
 """
 

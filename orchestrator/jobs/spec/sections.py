@@ -19,6 +19,7 @@ from pydantic.fields import FieldInfo
 from pydantic.json_schema import SkipJsonSchema
 
 from keepstep.common.secrets import has_url_secret
+from orchestrator.jobs.spec.conversion import convert_value, list_types
 from orchestrator.jobs.spec.value_types import (
     STORED,
     AnyNumber,
@@ -54,11 +55,17 @@ GpuName = Annotated[str, StringConstraints(pattern=r"^[A-Za-z0-9][A-Za-z0-9 ._-]
 
 
 class SpecSection(BaseModel):
-    """A part of the spec: strict, immutable, and without unknown fields."""
+    """A part of the spec: immutable, and without unknown fields."""
 
     model_config = ConfigDict(
         extra="forbid", frozen=True, strict=True, allow_inf_nan=False, hide_input_in_errors=True
     )
+
+    @field_validator("*", mode="before")
+    @classmethod
+    def _convert_written_value(cls, value: object, info: ValidationInfo) -> object:
+        name = str(info.field_name)
+        return convert_value(value, name, list_types(cls, name))
 
 
 def public_fields(model: type[BaseModel]) -> dict[str, FieldInfo]:
@@ -163,10 +170,8 @@ class Resources(SpecSection):
     )
     @classmethod
     def _one_or_several(cls, value: object) -> object:
-        """Accept null and a single name in place of a list."""
-        if value is None:
-            return ()
-        return value if isinstance(value, list | tuple) else (value,)
+        """Accept a single name in place of a list."""
+        return value if isinstance(value, list | tuple | None) else (value,)
 
     @field_validator("gpu_type")
     @classmethod

@@ -107,15 +107,10 @@ def is_env_name(text: str) -> bool:
     return len(text) <= LONGEST_NAME and ENV_NAME.fullmatch(text) is not None
 
 
-def _number_as_text(value: object) -> object:
-    """Turn a number into text, so that YAML needs no quotes for it. Leave all else, even a bool."""
-    return repr(value) if type(value) in (int, float) else value
-
-
 def _require_value(value: object) -> object:
     if value is None:
         raise make_spec_error(NO_VALUE)
-    return _number_as_text(value)
+    return value
 
 
 EnvValue = Annotated[str, BeforeValidator(_require_value, json_schema_input_type=str | float)]
@@ -124,12 +119,12 @@ EnvValue = Annotated[str, BeforeValidator(_require_value, json_schema_input_type
 Argument = Annotated[
     str,
     StringConstraints(pattern=r"^[^\x00]*$", max_length=200),
-    BeforeValidator(_number_as_text, json_schema_input_type=str | float),
+    BeforeValidator(lambda value: value, json_schema_input_type=str | float),
 ]
 
 
 def _parse_command(value: object) -> object:
-    """Turn a command into a list of words: split a string, and convert the numbers in a list."""
+    """Split a command that is a string into its words."""
     # Splitting a long word takes quadratic time.
     if isinstance(value, str) and len(value) > MAX_TEXT_BYTES:
         raise make_spec_error(
@@ -137,11 +132,7 @@ def _parse_command(value: object) -> object:
             "put long text into a file"
         )
     try:
-        if isinstance(value, str):
-            return split_command(value)
-        if isinstance(value, list | tuple):
-            return list(map(_number_as_text, value))
-        return value
+        return split_command(value) if isinstance(value, str) else value
     except ValueError as error:
         raise make_spec_error(str(error)) from None
 

@@ -19,29 +19,32 @@ ALIAS_CHAIN = "a0: &a0 [x]\n" + "".join(f"a{n}: &a{n} [*a{n - 1}]\n" for n in ra
 ERROR_BY_TEXT = {  # file content -> expected error
     "- a": "must be a mapping",
     "a: [": "not valid YAML",
-    f"{VALID_SPEC}working_dir: 7": "working_dir: must be a path",
+    f"{VALID_SPEC}working_dir: [a]": "working_dir: must be a path",
     f"{VALID_SPEC}working_dir: nowhere": "is not a folder",
     f"{VALID_SPEC}resources: {{nodes: 4, nodes: 4}}": "resources.nodes: is given twice",
     "[" * 2000: "nested too deeply",
     ALIAS_BOMB: "more than 100000 values, counting all that an alias (*) stands for",
     MERGE_BOMB: "counting all that an alias (*) stands for",
     ALIAS_CHAIN: "counting all that an alias (*) stands for",
-    "a: &a [*a]": "line 1, column 8: more than 100000 values",
-    "a: &a\n  b: {<<: *a}": "line 2, column 11: more than 100000 values",
-    f"{VALID_SPEC}priority: {'9' * 5000}": "a number, boolean or escape is invalid",
-    f"{VALID_SPEC}priority: 1{':59' * 90}": "priority: is out of range",
-    f"{VALID_SPEC}priority: !!int many": "a number, boolean or escape is invalid",
-    f"{VALID_SPEC}priority: !!bool many": "a number, boolean or escape is invalid",
-    f"{VALID_SPEC}priority: !!int ''": "a number, boolean or escape is invalid",
+    "a: &a [*a]": "an alias (*) contains itself",
+    "a: &a\n  b: {<<: *a}": "an alias (*) contains itself",
+    f"{VALID_SPEC}priority: {'9' * 5000}": "priority: must be a",
+    f"{VALID_SPEC}priority: 1{':59' * 90}": "priority: must be a",
+    f"{VALID_SPEC}priority: !!int many": "priority: must be a",
+    f"{VALID_SPEC}priority: !!bool many": "priority: must be a",
+    f"{VALID_SPEC}priority: !!int ''": "priority: must be a",
     f"{VALID_SPEC}priority: 1e999999": "priority: must be a",
     f"{VALID_SPEC}priority: 1\npriority: 2": "priority: is given twice",
     f"{VALID_SPEC}env: !!python/object/apply:os.system [true]": "line 4, column 6: unknown alias (*) or tag (!)",
-    f"{VALID_SPEC}env: !!timestamp soon": "line 4, column 6: unknown alias (*) or tag (!)",
+    f"{VALID_SPEC}env: !!binary soon": "line 4, column 6: unknown alias (*) or tag (!)",
     f"{VALID_SPEC}env: !sec!ret": "line 4, column 6: unknown alias (*) or tag (!)",
     f"{VALID_SPEC}env: !!set {{a}}": "line 4, column 6: unknown alias (*) or tag (!)",
     f"{VALID_SPEC}env: {{[a]: b}}": "line 4, column",
     f'{{"name": {"[" * 100_000}{"]" * 100_000}}}': "nested too deeply",
-    f'{{"name": {"9" * 5000}}}': "a number, boolean or escape is invalid",
+    f'{{"name": {"9" * 5000}}}': "name: is too long",
+    f'{VALID_SPEC}env: "\\UFFFFFFFF"': "characters that YAML does not allow",
+    f"%YAML 1.9\n---\n{VALID_SPEC}": "not valid YAML",
+    f"{VALID_SPEC}env: {{<<: 5}}": "`<<` needs a mapping",
     "#" * 1024 * 1024 + "\n": "has more than 1048576 characters",
     "\0": "characters that YAML does not allow",
 }
@@ -65,7 +68,7 @@ def test_a_hostile_job_file_gets_short_errors(address: str, tmp_path: Path, text
     assert any(ERROR_BY_TEXT[text] in line for line in lines), lines
 
 
-@pytest.mark.parametrize("value", ["[" * 5000, "&a [*a]", "9" * 5000, "!!python/object:x {}", "!!int x"])
+@pytest.mark.parametrize("value", ["[" * 5000, "[&a [*a]]", "{a: !!python/object:x {}}"])
 def test_a_hostile_value_of_set_is_refused(value: str) -> None:
     for field in ("priority", "resources.nodes"):
         with pytest.raises(BadInput, match=rf"^{field}: is not valid YAML;"):

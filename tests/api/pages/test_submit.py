@@ -52,7 +52,7 @@ def test_errors_name_their_field_and_keep_the_text(server: Running, visitor: Vis
     form = visitor.get("/submit")
     for more, words in [
         ("resources: {nodes: 0}", "resources.nodes: is out of range"),
-        ("priority: '1'", "priority: must be a whole number"),
+        ("priority: high", "priority: must be a whole number"),
         ("working_dir: /etc", "working_dir: a web page cannot read"),
         ("secrets: {PATH: null}", "secrets.PATH: has no value"),
         ("env: {PATH: null}", "env.PATH: has no value"),

@@ -124,8 +124,8 @@ def test_a_bad_spec_stores_no_code(server: Running) -> None:
         (r'{"\ud800": 1, "\ud800": 2}', "given twice"),
         ('{"x": ' + "[" * 900 + "]" * 900 + "}", "invalid_input"),
         (b"\xff", "UTF-8"),
-        (SPEC + "priority: !!int many", "is invalid"),
-        (f"%YAML 1.{'1' * 5000}\n---\n{SPEC}", "is invalid"),
+        (SPEC + "priority: !!int many", "must be a whole number"),
+        (f"%YAML 1.{'1' * 5000}\n---\n{SPEC}", "has a version"),
     ]:
         assert says in post_form(server, spec).text
     assert post_form(server, path=f"{JOBS}/plan").json()["warnings"] == []

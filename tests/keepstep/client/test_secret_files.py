@@ -47,9 +47,7 @@ def test_the_variants_of_an_env_file_are_recognized(path: str) -> None:
     assert is_env_file(path)
 
 
-@pytest.mark.parametrize(
-    "path", [".env.example", "sample.env", ".env.local.template", "env.py", ".environment", ".env/a.py", ".env/"]
-)
+@pytest.mark.parametrize("path", [".env.example", "sample.env", ".env.local.template", "env.py", ".environment", ".env/a.py", ".env/"])
 def test_templates_and_similar_names_are_not_env_files(path: str) -> None:
     assert not is_env_file(path)
 

@@ -67,7 +67,7 @@ def test_values_fill_the_command_where_no_shell_expands_them(command: Any, expec
         ({"parameters": {"X": {"range": [0, 1e15]}}}, "sweep.parameters", "more than 10000 combinations"),
         (TWO_JOB_SWEEP | {"count": 3}, "sweep.count", "more than the 2 combinations"),
         (TWO_JOB_SWEEP | {"count": 0}, "sweep.count", "from 1 to 10000"),
-        (TWO_JOB_SWEEP | {"max_parallel": "2"}, "sweep.max_parallel", "from 1 to 10000"),
+        (TWO_JOB_SWEEP | {"max_parallel": "2.5"}, "sweep.max_parallel", "from 1 to 10000"),
         (TWO_JOB_SWEEP | {"parallel": 2}, "sweep.parallel", "unknown field"),
         (TWO_JOB_SWEEP | {"halving": {"min_steps": 1}}, "sweep.halving", "Optuna"),
         (TWO_JOB_SWEEP | {"metric": "loss"}, "sweep.metric", "{name, goal}"),

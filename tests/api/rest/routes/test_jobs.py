@@ -110,7 +110,7 @@ def test_odd_names_are_kept_and_found(server: Running, name: str) -> None:
     assert (found.json()["id"], found.json()["name"]) == (job["id"], name)
 
 
-@pytest.mark.parametrize("name", ["", " ", "a/../../b", "x" * 300, "a\x00b", "..", "a\nb", "\ufeffx", " a", 7, None, "job-aaaaaaaaaaaa"])
+@pytest.mark.parametrize("name", ["", " ", "a/../../b", "x" * 300, "a\x00b", "..", "a\nb", "\ufeffx", " a", [7], None, "job-aaaaaaaaaaaa"])
 def test_names_that_cannot_be_used_are_refused(server: Running, name: Any) -> None:
     answer = server.http.post("/api/v1/jobs", json=server.spec(name=name))
     assert answer.status_code == 422

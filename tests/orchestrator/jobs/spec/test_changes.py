@@ -1,12 +1,11 @@
 """Which fields of a spec a retry may change, and to which values. Bad changes get the same errors as a new spec."""
 
-from typing import Any, get_args, get_origin
+from typing import Any
 
 import pytest
 
-from keepstep.cli.spec_overrides import TEXT_FIELDS
 from orchestrator.jobs.spec.changes import with_changes
-from orchestrator.jobs.spec.errors import InvalidSpecError, section_model
+from orchestrator.jobs.spec.errors import InvalidSpecError
 from orchestrator.jobs.spec.job_spec import JobSpec, split_secret_values
 
 ORIGINAL_FIELDS: dict[str, Any] = {
@@ -65,9 +64,9 @@ def test_a_change_touches_only_the_fields_that_it_names(changes: dict[str, Any],
         ({"": 5}, "", "unknown field"),
         ({"name.x": 5}, "name.x", "name is not a mapping"),
         ({"resources.nodes": 0}, "resources.nodes", "1 to 1024"),
-        ({"resources.nodes": "2"}, "resources.nodes", "must be a whole number"),
-        ({"resources": None}, "resources", "must be a mapping"),
-        ({"env.LR": True}, "env.LR", "must be a string"),
+        ({"resources.nodes": "two"}, "resources.nodes", "must be a whole number"),
+        ({"resources": 2}, "resources", "must be a mapping"),
+        ({"env.LR": [1]}, "env.LR", "must be a string"),
         ({"env.RANK": "1"}, "env.RANK", "is set by KeepStep"),
         ({"env.LOST": None}, "env.LOST", "does not exist, so it cannot be removed"),
         ({"env.TOKEN": "x"}, "secrets", "TOKEN: also in env"),
@@ -87,19 +86,6 @@ def test_the_value_of_a_secret_is_in_no_error() -> None:
     with pytest.raises(InvalidSpecError) as caught:
         apply_changes({"secrets.NEW": ["hunter2"]})
     assert "hunter2" not in str(caught.value)
-
-
-def test_the_command_line_knows_which_fields_take_text() -> None:
-    fields = dict(JobSpec.model_fields)
-    for name, info in JobSpec.model_fields.items():
-        fields |= {f"{name}.{inner}": one for inner, one in getattr(section_model(info), "model_fields", {}).items()}
-    kinds: dict[str, type] = {"working_dir": str}
-    for name, info in fields.items():
-        if get_origin(info.annotation) in (tuple, dict):
-            kinds[name] = list if get_origin(info.annotation) is tuple else dict
-        elif str in (info.annotation, *get_args(info.annotation)):
-            kinds[name] = str
-    assert kinds == TEXT_FIELDS
 
 
 def test_processes_per_node_follow_changed_roles() -> None:

@@ -45,7 +45,7 @@ def test_a_name_is_kept_exactly(name: str) -> None:
         *((f"a{mark}b", f"contains the invisible character U+{ord(mark):04X}; remove it") for mark in INVISIBLE_CHARACTERS),
         ("\ud800", "surrogates"),
         ("job-abcdefghijk2", "job id"),
-        (7, "string"),
+        ([7], "string"),
         (None, "string"),
     ],
 )
@@ -75,7 +75,7 @@ INVALID_VALUES: list[tuple[str, str, Any]] = [
     ("resources", "nodes", 0),
     ("resources", "nodes", -1),
     ("resources", "nodes", 1.5),
-    ("resources", "nodes", "2"),
+    ("resources", "nodes", "2.5"),
     ("resources", "nodes", True),
     ("resources", "nodes", 10**9),
     ("resources", "nodes", None),
@@ -102,7 +102,7 @@ INVALID_VALUES: list[tuple[str, str, Any]] = [
     ("timeouts", "run_hours", -1),
     ("checkpoint", "keep_last", 1),
     ("checkpoint", "every_steps", 0),
-    ("checkpoint", "every_steps", "2"),
+    ("checkpoint", "every_steps", "10.000"),
     ("checkpoint", "every_steps", True),
     ("checkpoint", "every_seconds", 0),
     ("checkpoint", "every_seconds", "often"),
@@ -118,7 +118,7 @@ def test_an_invalid_value_is_reported_under_its_field(section: str, field: str, 
 
 def test_every_bad_field_is_reported_once() -> None:
     found = errors_for(
-        name="", command=[], priority="high", color="red", resources={"nodes": "2", "processes_per_node": 0}, timeouts={"hang_s": "x"}
+        name="", command=[], priority="high", color="red", resources={"nodes": "?", "processes_per_node": 0}, timeouts={"hang_s": "x"}
     )
     assert set(found) == {"name", "command", "priority", "color", "resources.nodes", "resources.processes_per_node", "timeouts.hang_s"}
     assert "1 to 1024" in found["resources.nodes"]
@@ -170,7 +170,7 @@ URLS_WITH_SECRETS = [
         ({"working_dir": "."}, "working_dir", "which uploads the folder"),
         ({"bundle": "A" * 64}, "bundle", "64 lower-case"),
         ({"env": {"KEEPSTEP_X": "1"}}, "env.KEEPSTEP_X", "is set by KeepStep for each rank; remove it"),
-        ({"command": [True]}, "command.0", "quotes, got True"),
+        ({"command": [None]}, "command.0", "quotes, got None"),
         ({"timeouts": {"hang_s": -1}}, "timeouts.hang_s", "is out of range, got -1"),
         ({"checkpoint": {"storage": "file://here"}}, "checkpoint.storage", "absolute"),
         ({"checkpoint": {"storage": "ftp://bob:pw@host/x"}}, "checkpoint.storage", "must not contain a password"),
@@ -178,7 +178,7 @@ URLS_WITH_SECRETS = [
         *(({"checkpoint": {"storage": url}}, "checkpoint.storage", "put credentials into") for url in URLS_WITH_SECRETS),
         ({"env": {"A": None}}, "env.A", "has no value; give one"),
         ({"env": {"1A": "x"}}, "env.1A", "letters"),
-        ({"env": {"A": True}}, "env.A", "quotes"),
+        ({"env": {"A": [1]}}, "env.A", "quotes"),
         ({"env": {"A": "\0"}}, "env", "NUL"),
         ({"labels": {"a=b": "x"}}, "labels.a=b", "letters"),
         ({"labels": {"team": "a\u202eb"}}, "labels.team", "contains the invisible character U+202E"),

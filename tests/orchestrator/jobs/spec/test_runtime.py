@@ -15,8 +15,8 @@ BASE = {"name": "a", "framework": "plain", "command": ["true"]}
 @pytest.mark.parametrize(
     ("runtime", "field", "message_part"),
     [
-        ({"python": 3.12}, "runtime.python", "put it in quotes"),
-        ({"python": "3.9"}, "runtime.python", '"3.10" or newer'),
+        ({"python": 3.1}, "runtime.python", 'in quotes, as "3.10"'),
+        ({"python": "3.9"}, "runtime.python", "3.10 or newer"),
         ({"packages": ["torch=2"]}, "runtime.packages.0", "is not a requirement"),
         ({"packages": ["a", "--index-url x"]}, "runtime.packages.1", "is not a requirement"),
         ({"packages": ["a @ https://me:hunter2@host/a.whl"]}, "runtime.packages.0", "put it into `secrets`"),
