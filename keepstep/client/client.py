@@ -21,7 +21,7 @@ from urllib.parse import quote
 from keepstep.client.errors import ApiError, BadInput, ServerDown, StillRunning
 from keepstep.client.execs import ExecHandle
 from keepstep.client.resources import PAGE, AccountClient, NodeClient, TargetClient
-from keepstep.client.submission.sweeps import RankedJob, read_score, sort_by_score
+from keepstep.client.submission.sweeps import RankedJob, is_loss, read_score, sort_by_score
 from keepstep.client.transport import StreamEvent
 from keepstep.system.output_paths import choose_output_file
 
@@ -563,14 +563,21 @@ class Client(NodeClient, AccountClient, TargetClient):
         answer = self._server.delete("/jobs", timeout=None, label=[*labels], project=project)
         return [*answer["job_ids"]]
 
-    def rank(self, jobs: Sequence[Job], metric: str, maximize: bool = False) -> Sequence[RankedJob]:
+    def rank(
+        self, jobs: Sequence[Job], metric: str, maximize: bool | None = None
+    ) -> Sequence[RankedJob]:
         """Return a pair (job, score) for each of ``jobs``, the best first.
 
         A score is the job's last value of ``metric``. Jobs that have not succeeded come after the
         others. The last ones have the score None: their value is missing, or it or the loss is NaN.
+        Raises BadInput if ``maximize`` is left out for a metric that is not a loss.
         """
+        if maximize is None and not is_loss(metric):
+            raise BadInput(
+                f"is required, because {metric} is not a loss; pass True or False", field="maximize"
+            )
         scored = (RankedJob(job, read_score(job, metric, self.metric_values)) for job in jobs)
-        return sort_by_score(scored, maximize)
+        return sort_by_score(scored, bool(maximize))
 
     # Inside a running job
 

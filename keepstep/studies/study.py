@@ -8,6 +8,7 @@ from functools import cached_property
 from statistics import fmean, median
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from keepstep.client.submission.sweeps import is_loss
 from keepstep.common.formatting import format_quantity
 from keepstep.protocol.reasons import Reason
 from keepstep.protocol.trial_facts import TrialFacts, read_facts
@@ -51,7 +52,7 @@ class Target(NamedTuple):
         # Values that are rare are means already.
         is_dense = len(curve) > 1 and curve[1].step - curve[0].step < WINDOW
         size = WINDOW if is_dense else 1
-        must_fall = "loss" in self.metric.lower() or (values and values[0] >= self.value)
+        must_fall = is_loss(self.metric) or (values and values[0] >= self.value)
         for end in range(size, len(values) + 1):
             mean = fmean(values[end - size : end])
             if mean <= self.value if must_fall else mean >= self.value:

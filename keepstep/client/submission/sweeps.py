@@ -28,9 +28,8 @@ if TYPE_CHECKING:
 MAX_JOBS = 10_000
 DEFAULT_PARALLEL = 8
 FIELDS = ("parameters", "count", "seed", "max_parallel", "metric")
-_HIGHER_IS_BETTER = re.compile(
-    r"(?<![a-z])(acc|accuracy|auc|auroc|bleu|f1|iou|map|precision|recall|reward|rouge)(?![a-z])"
-)
+# Higher is better for scikit-learn's neg_log_loss, and a loss scale is no loss.
+_LOSS = re.compile(r"(?!.*(?<![a-z])(neg|negative|scale)(?![a-z])).*(?<![a-z])loss(?![a-z])")
 
 Choices = tuple[str, ...] | range
 
@@ -129,6 +128,12 @@ def _parse_parameter(name: str, written: object) -> Choices | Interval:
     return range(int(low), int(high) + 1)
 
 
+def is_loss(metric: str) -> bool:
+    """Return whether a metric's name says that lower is better, as val_loss and Loss/train do."""
+    words = re.sub(r"(?<=[a-z])(?=[A-Z])", "_", metric).lower()
+    return _LOSS.match(words) is not None
+
+
 def _parse_objective(written: object) -> Objective:
     if (
         not isinstance(written, dict)
@@ -138,10 +143,9 @@ def _parse_objective(written: object) -> Objective:
         raise BadInput(
             "must be {name, goal}, such as {name: loss, goal: minimize}", field="sweep.metric"
         )
-    name = written["name"].lower()
-    if "goal" not in written and _HIGHER_IS_BETTER.search(name) and "loss" not in name:
+    if "goal" not in written and not is_loss(written["name"]):
         raise BadInput(
-            "is required, because higher values of this metric are usually better; use maximize",
+            "is required, because this metric is not a loss; use maximize or minimize",
             field="sweep.metric.goal",
         )
     goal = written.get("goal", "minimize")

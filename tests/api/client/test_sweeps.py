@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from keepstep.client import ApiError, Client
+from keepstep.client import ApiError, BadInput, Client
 from keepstep.client.transport import HttpTransport
 from orchestrator.jobs.model.actions import JobUpdate
 from orchestrator.jobs.model.states import JobState
@@ -167,12 +167,17 @@ def test_the_ranking_puts_failed_and_diverged_jobs_last(server: Running, option:
     assert "".join(row.split()[1][-1] for row in rows) == order
 
 
+def test_the_ranking_guesses_no_direction_for_a_score(server: Running) -> None:
+    with pytest.raises(BadInput, match=r"^maximize: is required"):
+        Client().rank([], "dice")
+
+
 def test_the_ranking_finds_a_metric_that_the_last_step_lacks(server: Running) -> None:
     job = server.submit(name="a")
     steps = np.array([5.0, 10.0])
     SegmentStore(job["folder"]).write(1, 0, 1, {"val": build_series(steps, steps, 5 / steps)})
     end_job(server, "a", loss=3.0)
-    assert Client().rank(Client().list(), "val")[0].score == 0.5
+    assert Client().rank(Client().list(), "val", maximize=False)[0].score == 0.5
 
 
 @pytest.mark.parametrize(("field", "remedy"), [("sweep", "keepstep submit"), ("study", "keepstep study")])

@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 
 from keepstep.client import BadInput
-from keepstep.client.submission.sweeps import expand_sweep
+from keepstep.client.submission.sweeps import expand_sweep, parse_sweep
 
 TWO_JOB_SWEEP = {"parameters": {"X": [1, 2]}}
 
@@ -91,3 +91,14 @@ def test_empty_values_and_several_words_need_no_shell() -> None:
 def test_a_shell_for_only_some_jobs_is_refused() -> None:
     with pytest.raises(BadInput, match=r"^command: needs a shell"):
         expand_sweep({"command": "torchrun a.py $FLAG", "sweep": {"parameters": {"FLAG": ["-a", "--data *"]}}})
+
+
+@pytest.mark.parametrize("name", ["dice", "val_top1", "pass@1", "perplexity", "gloss_accuracy", "neg_log_loss", "loss_scale"])
+def test_a_metric_that_is_not_a_loss_needs_its_goal(name: str) -> None:
+    with pytest.raises(BadInput, match=r"^sweep\.metric\.goal: is required"):
+        parse_sweep(TWO_JOB_SWEEP | {"metric": {"name": name}})
+
+
+@pytest.mark.parametrize("name", ["loss", "eval/loss", "Loss/train", "valLoss", "val_loss_epoch"])
+def test_a_loss_is_minimized(name: str) -> None:
+    assert parse_sweep(TWO_JOB_SWEEP | {"metric": {"name": name}}).objective == (name, "minimize")
