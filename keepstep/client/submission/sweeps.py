@@ -249,6 +249,15 @@ def expand_sweep(spec: Mapping[str, Any]) -> list[Spec]:
     for section in ("env", "labels"):
         if not isinstance(spec.get(section), dict | None):
             raise BadInput("must be a mapping of names to values", field=section)
+    # The server would refuse only the second job, when the first is already queued.
+    has_several_jobs = len(sweep.values) > 1
+    match spec.get("restart"):
+        case {"resume": {"when": str(when)}} if has_several_jobs and when.startswith("/"):
+            raise BadInput(
+                "is absolute, so the sweep's jobs would load each other's checkpoints. "
+                "Save in the working directory, and use a relative path",
+                field="restart.resume.when",
+            )
     shared = {name: value for name, value in spec.items() if name != "sweep"}
     shared["max_parallel"] = {"label": NAME_LABEL, "jobs": sweep.max_parallel}
     if type(max_cost := read_number(spec.get("max_cost"))) in (int, float):

@@ -102,3 +102,10 @@ def test_a_metric_that_is_not_a_loss_needs_its_goal(name: str) -> None:
 @pytest.mark.parametrize("name", ["loss", "eval/loss", "Loss/train", "valLoss", "val_loss_epoch"])
 def test_a_loss_is_minimized(name: str) -> None:
     assert parse_sweep(TWO_JOB_SWEEP | {"metric": {"name": name}}).objective == (name, "minimize")
+
+
+def test_a_sweep_whose_jobs_would_share_their_checkpoints_is_refused_as_a_whole() -> None:
+    job = {"command": "python train.py", "sweep": {"parameters": {"LR": [1, 2]}}}
+    assert len(expand_sweep(job | {"restart": {"resume": {"when": "out/*"}}})) == 2
+    with pytest.raises(BadInput, match="each other's checkpoints"):
+        expand_sweep(job | {"restart": {"resume": {"when": "/shared/out/*"}}})
