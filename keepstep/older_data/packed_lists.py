@@ -15,7 +15,7 @@ COLUMNS = "keepstep:columns"
 GROUPS = "keepstep:groups"  # ``{GROUPS: lists of similar entries, "order": each entry's list}``
 
 
-def unpack_list(node: dict[Any, Any]) -> list[Any]:
+def unpack_list(node: dict[Any, Any]) -> Any:
     """Return the list that a node stands for. Its children are unpacked already."""
     # One list for each field, which we zip back into entries.
     if COLUMNS in node:
