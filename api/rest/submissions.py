@@ -48,7 +48,8 @@ TOO_LARGE = f"has more than {body.MAX_JSON_BYTES} bytes; put long text into a fi
 PARTS = {
     "spec": "The job file, in YAML or JSON.",
     "code": (
-        "A zip or tar.gz. Its top becomes the working directory, in place of `working_dir`. "
+        "A zip or tar.gz. It becomes the working directory, in place of `working_dir`. "
+        "So does its only top folder, if the command names a file inside. "
         f"At most {LIMITS}."
     ),
 }
@@ -105,7 +106,7 @@ async def read_submission(
         if fields.get("bundle") is not None:
             raise _field_error("bundle", "give either bundle or the form's `code`, not both")
         fields.pop("working_dir", None)  # the uploaded code takes its place
-        async with stage_code(upload.file) as code:
+        async with stage_code(upload.file, fields.get("command")) as code:
             fields["bundle"] = code.sha256
             spec = await ADMISSION.run(validate_spec, use_cases, fields, code)
             # All viewers of a job can download its code. So if the job file has a secret value, the
@@ -119,13 +120,14 @@ async def read_submission(
 
 
 @asynccontextmanager
-async def stage_code(upload: IO[bytes]) -> AsyncIterator[StagedBundle]:
+async def stage_code(upload: IO[bytes], command: object) -> AsyncIterator[StagedBundle]:
     """Check a zip or tar.gz, and keep it as a bundle until the block ends.
 
-    Raises BadBundleError, Unavailable.
+    ``command``: of the job, not yet validated. Raises BadBundleError, Unavailable.
     """
     with tempfile.NamedTemporaryFile(prefix="keepstep-bundle-") as file:
-        yield await threads.BUNDLES.run_within(STORE_S, partial(stage_bundle, upload, file))
+        stage = partial(stage_bundle, upload, file, command)
+        yield await threads.BUNDLES.run_within(STORE_S, stage)
 
 
 async def store_code(use_cases: UseCases, code: StagedBundle) -> None:

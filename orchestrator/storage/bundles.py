@@ -1,13 +1,13 @@
 """Code bundles: checked zip files that are named after their sha256.
 
 An upload is an untrusted zip or tar.gz, and nothing of it is unpacked to disk. A tar.gz is
-rewritten as a zip, so that nodes read only one format. We never strip a single top folder, because
-that would break ``python src/train.py``.
+rewritten as a zip, so that nodes read only one format.
 
 A bundle under its final name is complete, checked and never changes. Partial files of a killed
 server are removed by ``remove_parts``.
 """
 
+import errno
 import gzip
 import hashlib
 import logging
@@ -15,6 +15,7 @@ import re
 import shutil
 import stat
 import tarfile
+import tempfile
 import threading
 import time
 import uuid
@@ -34,6 +35,7 @@ from keepstep.client.submission.git_commit import COMMIT_RECORD
 from keepstep.common.secret_files import MAX_KEY_BYTES, USE_SECRETS, is_credential
 from keepstep.common.validation import MAX_ENTRIES, MAX_PACKED, MAX_UNPACKED, is_plain_path
 from orchestrator.jobs.model.entities import CodeCommit
+from orchestrator.storage.archive_layout import place_entries
 from workers.files.tree import format_file_names
 from workers.preparation.working_dir import open_bundle
 from workers.storage.folders import open_folder
@@ -84,21 +86,24 @@ class StagedBundle:
         return None
 
 
-def stage_bundle(upload: IO[bytes], target: IO[bytes]) -> StagedBundle:
+def stage_bundle(upload: IO[bytes], target: IO[bytes], command: object) -> StagedBundle:
     """Write ``upload`` as a zip to the named file ``target``.
 
-    Equal uploads give equal bundles. Raises BadBundleError, OSError.
+    ``command``: see ``place_entries``. Equal arguments give equal bundles. Raises BadBundleError,
+    OSError.
     """
     upload.seek(0)
     head = upload.read(tarfile.BLOCKSIZE)
     upload.seek(0)
     if head.startswith(GZIP_MAGIC):
-        _convert_tar(upload, target)
+        with tempfile.TemporaryFile(prefix="keepstep-bundle-") as converted:
+            _convert_tar(upload, converted)
+            _copy_zip(converted, target, command)
     elif head.startswith(TAR_MAGIC, TAR_MAGIC_OFFSET):
         # Zipfile would find a zip among its files, and read only that.
         raise BadBundleError("is a tar without compression; run `gzip` on it, and send the tar.gz")
     else:
-        shutil.copyfileobj(upload, target)
+        _copy_zip(upload, target, command)
     target.flush()
     return check_bundle(Path(target.name))
 
@@ -107,23 +112,50 @@ def check_bundle(path: Path) -> StagedBundle:
     """Read a whole zip, and check that nodes can safely unpack it. Raises BadBundleError."""
     if path.stat().st_size > MAX_PACKED:
         raise BundleTooLargeError(f"the bundle is larger than {MAX_PACKED // MIB} MiB; {LEAVE_OUT}")
-    try:
-        with open_bundle(path) as archive:
-            entries = archive.infolist()
-            # Zipfile never unpacks more than the size that an entry claims.
-            _check_totals(len(entries), sum(entry.file_size for entry in entries))
-            for entry in entries:
-                _check_entry(entry)
-            damaged = archive.testzip()
-            if damaged is None:
-                _refuse_credentials(archive)
-    except (*ARCHIVE_ERRORS, OSError) as error:  # OSError: it has sought before the start
-        raise BadBundleError(f"not a valid zip archive: {error}; {REPACK}") from error
-    if damaged is not None:
-        raise BadBundleError(f"{damaged!r} is damaged; {REPACK}")
+    with _open_upload(path) as archive:
+        entries = archive.infolist()
+        for entry in entries:
+            _check_entry(entry)
+        damaged = archive.testzip()
+        if damaged is not None:
+            raise BadBundleError(f"{damaged!r} is damaged; {REPACK}")
+        _refuse_credentials(archive)
     with path.open("rb") as content:
         sha256 = hashlib.file_digest(content, "sha256").hexdigest()
     return StagedBundle(path, sha256, [entry.filename for entry in entries])
+
+
+@contextmanager
+def _open_upload(source: Path | IO[bytes]) -> Iterator[zipfile.ZipFile]:
+    """Open a zip that is within the limits. Raises BadBundleError, also while it is read."""
+    try:
+        with open_bundle(source) as archive:
+            entries = archive.infolist()
+            # Zipfile never unpacks more than the size that an entry claims.
+            _check_totals(len(entries), sum(entry.file_size for entry in entries))
+            yield archive
+    except (*ARCHIVE_ERRORS, OSError) as error:  # OSError: it has sought before the start
+        if getattr(error, "errno", None) in (errno.ENOSPC, errno.EDQUOT):  # our disk is at fault
+            raise
+        raise BadBundleError(f"not a valid zip archive: {error}; {REPACK}") from error
+
+
+def _copy_zip(source: IO[bytes], target: IO[bytes], command: object) -> None:
+    """Copy a zip, byte for byte unless an entry needs another path. Raises BadBundleError."""
+    with _open_upload(source) as archive:
+        paths = place_entries(archive.namelist(), command)
+        if all(path == name for name, path in paths.items()):
+            source.seek(0)
+            shutil.copyfileobj(source, target)
+            return
+        with zipfile.ZipFile(target, "w") as bundle:
+            for entry in archive.infolist():
+                entry.filename = paths[entry.filename]
+                if entry.filename:
+                    _check_entry(entry)
+                    placed = describe_entry(entry.filename, entry.external_attr >> 16)
+                    with archive.open(entry) as content, bundle.open(placed, "w") as copy:
+                        shutil.copyfileobj(content, copy)
 
 
 def _check_totals(count: int, size: int) -> None:

@@ -154,7 +154,8 @@ async def _choose_bundle(
         raise InvalidSpecError(FieldError("code", "choose either a zip or another job, not both"))
     if upload is not None:
         with upload:
-            async with stage_code(upload) as code:
+            command = await THREADS.run(job_forms.read_command, draft.spec)
+            async with stage_code(upload, command) as code:
                 await store_code(use_cases, code)
         return code.sha256
     if not draft.code_of:

@@ -6,6 +6,7 @@ PURE: a spec never makes the server read its own files or environment.
 from typing import Any
 
 from api.rest.submissions import validate_own_fields, validate_spec
+from keepstep.client.errors import BadInput
 from keepstep.client.submission import job_file
 from keepstep.client.submission.yaml_text import format_yaml
 from keepstep.common.secrets import find_secrets
@@ -73,6 +74,14 @@ def format_spec(spec: JobSpec) -> str:
     if spec.env:
         fields["env"] |= dict.fromkeys(find_secrets(spec.env))
     return format_yaml(fields)
+
+
+def read_command(text: str) -> object:
+    """Return the command of a spec that is not validated yet; None if it cannot be parsed."""
+    try:
+        return job_file.parse_job_file(text, "job spec").get("command")
+    except BadInput:  # ``parse_spec`` reports that, once the user's zip is safely stored
+        return None
 
 
 def parse_spec(use_cases: UseCases, text: str, bundle: str, parent: JobSpec | None) -> JobSpec:

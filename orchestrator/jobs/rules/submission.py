@@ -441,11 +441,13 @@ def explain_missing(spec: JobSpec, script: str, files: Collection[str]) -> Missi
         )
     if spec.runtime is not None and (spec.runtime.image or spec.runtime.setup):  # these may add it
         return None
-    return MissingScript(
-        f"{script} is not in the job's code. Correct the command, or check `working_dir` and "
-        "your ignore files",
-        refuses=True,
+    below = min((file for file in files if file.endswith(f"/{script}")), key=len, default=None)
+    advice = (
+        f", but {below[:300]} is. Name that in the command, or upload only its folder"
+        if below
+        else ". Correct the command, or check `working_dir` and your ignore files"
     )
+    return MissingScript(f"{script} is not in the job's code{advice}", refuses=True)
 
 
 def _provides(file: str, script: str) -> bool:

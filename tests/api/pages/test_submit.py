@@ -72,7 +72,8 @@ def test_errors_name_their_field_and_keep_the_text(server: Running, visitor: Vis
 def test_uploads_are_checked(visitor: Visitor, monkeypatch: pytest.MonkeyPatch) -> None:
     form = visitor.get("/submit")
     assert "not a path inside the folder" in post_form(visitor, form, zipped("../x")).text
-    assert "train.py is not in the job" in post_form(visitor, form, zipped("code/train.py")).text
+    assert "train.py is not in the job" in post_form(visitor, form, zipped("code/other.py")).text
+    assert post_form(visitor, form, zipped("code/train.py")).status_code == 200
     assert "will not find train.py" in post_form(visitor, form, spec=SPEC).text
     assert post_form(visitor, form, zipped("x"), csrf="other").status_code == 403
     monkeypatch.setattr("api.http.body.CODE_LIMIT", DEFAULT_LIMIT)

@@ -15,6 +15,7 @@ import pytest
 
 from orchestrator.jobs.model.states import JobState
 from orchestrator.storage import bundles
+from orchestrator.storage.archive_layout import place_entries
 from tests.api.archives import zip_of, zipped
 from tests.api.cli.calls import keepstep
 from tests.api.conftest import Running
@@ -81,6 +82,48 @@ def test_names_survive_a_zip_that_does_not_state_their_encoding(server: Running,
 
 
 @pytest.mark.slow
+def stored_names(server: Running, spec: str, code: bytes) -> list[str]:
+    job = post_form(server, spec, code).raise_for_status().json()
+    with zipfile.ZipFile(server.state_dir / "storage/bundles" / f"{job['spec']['bundle']}.zip") as bundle:
+        return bundle.namelist()
+
+
+@pytest.mark.parametrize(
+    "names",
+    [
+        ["train.py", "src\\model.py"],
+        ["./", "./train.py", "./src/model.py"],
+        ["proj/", "proj/train.py", "proj/src/model.py", "__MACOSX/proj/._train.py"],
+        ["proj\\train.py", "proj\\src\\model.py"],
+    ],
+)
+def test_a_zip_from_another_system_gives_the_same_files(server: Running, names: list[str]) -> None:
+    assert stored_names(server, SPEC, zip_of(*((name, b"") for name in names))) == ["train.py", "src/model.py"]
+
+
+def test_a_tar_with_one_top_folder_runs_inside_it(server: Running) -> None:
+    assert stored_names(server, SPEC, tar_gz(tar_header("proj-main/train.py"))) == ["train.py"]
+
+
+@pytest.mark.parametrize(
+    ("command", "path"),
+    [
+        ("python ./train.py --name src | tee log", "train.py"),
+        ("torchrun -m train", "train.py"),
+        ("python src/train.py", "src/train.py"),
+        ("python -m src.train", "src/train.py"),
+        ("cd src && python train.py", "src/train.py"),
+        ("make", "src/train.py"),
+    ],
+)
+def test_the_command_decides_whether_a_top_folder_stays(command: str, path: str) -> None:
+    assert place_entries(["src/train.py"], command) == {"src/train.py": path}
+
+
+def test_a_script_in_another_folder_is_named(server: Running) -> None:
+    assert "but proj/train.py is" in post_form(server, code=zip_of(("proj/train.py", b""), ("README", b""))).text
+
+
 def test_hostile_archives_are_refused(server: Running, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(bundles, "MAX_ENTRIES", 3)
     for code, says in [
@@ -100,6 +143,8 @@ def test_hostile_archives_are_refused(server: Running, monkeypatch: pytest.Monke
         (tar_gz(tar_header())[:-8] + bytes(8), "CRC check failed"),
         (tar_header("weights.npz", size=len(CODE)) + CODE, "tar without compression"),
         (zipped("../x"), "not a path inside"),
+        (zipped("..\\train.py"), "not a path inside"),
+        (zip_of(("a/train.py", b""), ("a/../../x", b"")), "not a path inside"),
         (b"", "not a valid zip"),
     ]:
         answer = post_form(server, code=code)
