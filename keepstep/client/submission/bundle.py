@@ -26,6 +26,7 @@ from typing import IO, Any
 from keepstep.client.errors import BadInput
 from keepstep.client.submission.git_commit import build_git_files
 from keepstep.client.submission.ignore_rules import IgnoreRules
+from keepstep.client.submission.parent_folders import find_used_above
 from keepstep.common.formatting import format_mib
 from keepstep.common.secret_files import MAX_KEY_BYTES, USE_SECRETS, is_credential, is_env_file
 from keepstep.common.validation import MAX_ENTRIES, MAX_NAME, MAX_PACKED, MAX_UNPACKED
@@ -129,6 +130,7 @@ def survey_folder(root: Path) -> FolderSurvey:
             folders.add(name)
             if rule is not None:
                 folders.update(_list_ignored_subfolders(entry.path, name))
+    left_out = find_used_above(root, [file.path for file in files]) | left_out
     # Unpacking creates the parents of each entry, so they need no entry of their own.
     implied_folders = {f"{path}/" for file in files for path in _parents(file.name)}
     implied_folders |= {f"{path}/" for folder in folders for path in _parents(folder.rstrip("/"))}

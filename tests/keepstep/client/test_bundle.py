@@ -2,6 +2,7 @@
 
 import os
 import socket
+import subprocess
 import zipfile
 from pathlib import Path
 
@@ -135,3 +136,25 @@ def test_code_that_would_hide_the_keepstep_package_is_refused(tmp_path: Path, na
     (tmp_path / name).write_text("")
     with pytest.raises(BadInput, match="would hide the package that scripts import; rename it"):
         pack_folder(tmp_path)
+
+
+@pytest.fixture
+def experiments(tmp_path: Path) -> Path:
+    """A subfolder of a repository."""
+    write_files(tmp_path, common__rates_DOT_py="", configs__base_DOT_json="", datasets__rows_DOT_csv="", utils_DOT_py="")
+    write_files(tmp_path, experiments__utils_DOT_py="", keepstep__run_DOT_py="")
+    subprocess.run(["git", "init", "-q"], cwd=tmp_path, check=True)
+    return tmp_path / "experiments"
+
+
+def test_what_the_code_uses_above_its_folder_is_named(experiments: Path) -> None:
+    (experiments / "train.py").write_text("from common.rates import scaled\nopen('../configs/base.json')")
+    ((remedy, paths),) = survey_folder(experiments).left_out.items()
+    assert paths == ["../common", "../configs"]
+    assert "`working_dir: ..`" in remedy
+    assert "`cd experiments &&`" in remedy
+
+
+def test_a_subfolder_that_needs_nothing_above_gets_no_remark(experiments: Path) -> None:
+    (experiments / "train.py").write_text("import datasets\nimport keepstep\nimport utils\nopen('../absent', 'w')")
+    assert survey_folder(experiments).left_out == {}

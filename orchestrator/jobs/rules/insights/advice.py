@@ -46,6 +46,13 @@ def advise_after_failure(job: Job) -> str | None:
             "Fix the cause, and submit the job again. "
             f"To train on as it is, run `{retry} --set rehearse=false`"
         )
+    # A retry from the same folder would lack the module again.
+    if "ModuleNotFoundError" in job.message:
+        return (
+            "If the missing module is a package, add it to `runtime.packages`. If it is your own "
+            "code, choose a `working_dir` that contains it. Then submit the job again, "
+            f"or continue it by adding `--set` or `--working-dir` to `{retry}`"
+        )
     fix = (
         f"Fix the error that `keepstep logs {job.id}` shows. "
         "If it is in the job spec, add `--set FIELD=VALUE`."

@@ -37,3 +37,11 @@ def test_the_advice_ends_with_the_command(facts: dict[str, Any], options: str) -
 @pytest.mark.parametrize("facts", [budget_spent_on(FailureClass.INFRASTRUCTURE), {"reason": "NoValidCheckpoint"}, {"reason": "NonFinite"}])
 def test_other_failures_get_no_advice(facts: dict[str, Any]) -> None:
     assert advise_after_failure(job(JobState.FAILED, **facts)) is None
+
+
+def test_a_missing_module_needs_more_than_the_same_folder_again() -> None:
+    failed = job(JobState.FAILED, reason="UserError", spec=WITH_CODE, message="rank 0 raised ModuleNotFoundError: No module named 'common'")
+    advice = str(advise_after_failure(failed))
+    assert "`runtime.packages`" in advice
+    assert "`working_dir`" in advice
+    assert "--working-dir ." not in advice
