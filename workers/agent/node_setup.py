@@ -19,6 +19,7 @@ from workers.contract.messages import FailureClass
 from workers.preparation.context import CannotPrepare, ChangedInput, PreparationContext, UnusableJob
 from workers.preparation.node import prepare_node
 from workers.preparation.runtime import NODE_RUNTIME, PreparedRuntime
+from workers.preparation.scripts import explain_line_ends
 from workers.preparation.working_dir import StorageRefused, prepare_working_dir, read_env_files
 from workers.storage.folders import local_path
 from workers.system.background import run_in_thread, start_thread
@@ -155,6 +156,8 @@ class NodeSetup:
             spec.bundle_url,
             spec.outputs.values(),
         )
+        if warning := await run_in_thread(explain_line_ends, spec.command, working_dir):
+            self._context.notes.add(0, EventReason.MISCONFIGURED, warning)
         env_file_variables = await run_in_thread(read_env_files, spec.bundle_url)
         for mask in (self._context.mask, self._preparation.mask):
             mask.add(*select_secret_values(env_file_variables))

@@ -11,7 +11,8 @@ from string import Formatter
 from typing import Any
 
 from pydantic import TypeAdapter, ValidationError
-from ruamel.yaml import YAML, YAMLError
+from ruamel.yaml import YAML
+from ruamel.yaml.error import YAMLError
 
 from workers.health.check_runner import CHECKS
 from workers.health.recording import Frame, Recording, apply_merge_patch

@@ -25,6 +25,7 @@ from keepstep.common.secret_files import is_env_file
 from keepstep.system.nfs import revalidate
 from workers.files.tree import UNPACKED, locate_file, walk_files
 from workers.preparation.context import CannotPrepare, UnusableJob
+from workers.preparation.scripts import prepare_program
 from workers.storage.folders import LocalFolder, explain_refusal, local_path
 from workers.system.descriptors import descriptor_path
 from workers.system.private_files import explain_planted, make_private, make_storage_folder
@@ -84,9 +85,10 @@ def unpack_bundle(url: str | None, into: Path, paths: Collection[str] = EVERYTHI
         for bundle, entry in entries:
             target = Path(bundle.extract(entry, into))
             mode = (entry.external_attr >> 16) & 0o777  # zip keeps Unix modes in the upper bits
-            # Mode 0 means that the zip has stored none. The owner may always read and write.
-            if mode and target.is_file():
-                os.chmod(target, mode | 0o600)
+            if target.is_file():
+                # Mode 0 means that the zip has stored none. The owner may always read and write.
+                executable = 0o100 if prepare_program(target) else 0
+                os.chmod(target, (mode or 0o644) | executable | 0o600)
 
 
 def hash_bundle_paths(url: str | None, paths: Collection[str]) -> str:

@@ -2,6 +2,8 @@
 
 import os
 import stat
+import subprocess
+import sys
 import zipfile
 from collections.abc import Callable
 from pathlib import Path
@@ -12,6 +14,7 @@ import pytest
 from tests.users import needs_root
 from workers.preparation import working_dir
 from workers.preparation.context import CannotPrepare, UnusableJob
+from workers.preparation.scripts import explain_line_ends
 from workers.preparation.working_dir import prepare_working_dir, saved_folder
 from workers.storage.folders import local_path
 
@@ -62,6 +65,31 @@ def test_the_code_is_unpacked_in_the_jobs_folder_with_its_modes(storage: Path, c
     assert (work / "train.py").read_text() == "print(1)\n"
     assert [stat.S_IMODE((work / name).stat().st_mode) & 0o111 for name in ("run.sh", "train.py")] == [0o111, 0]
     assert sorted(p.name for p in storage.iterdir()) == [".unpacked", "saved", "work"]
+
+
+@pytest.mark.parametrize("command", ["./train.sh", "bash train.sh", "./train.py"])
+@pytest.mark.parametrize("mode", [0, 0o644])
+def test_a_script_from_windows_runs(storage: Path, tmp_path: Path, command: str, mode: int) -> None:
+    files = {
+        "train.sh": "\ufeff#!/bin/bash\r\nset -eo pipefail\r\n. ./settings.sh\r\necho $WORD\r\n",
+        "settings.sh": "WORD=trained\r\n",
+        "train.py": f"#!{sys.executable}\r\nprint('trained')\r\n",
+    }
+    work = prepare_working_dir(str(storage), "job-x", bundle(tmp_path / "code.zip", files, dict.fromkeys(files, mode)))
+    assert subprocess.check_output(command.split(), cwd=work) == b"trained\n"
+
+
+def test_the_line_ends_of_a_script_outside_the_code_are_named(tmp_path: Path) -> None:
+    (script := tmp_path / "train").write_bytes(b"#!/bin/sh\r\n")
+    for command in ([str(script)], ["bash", str(script)]):
+        assert "dos2unix" in str(explain_line_ends(command, tmp_path / "work"))
+    assert explain_line_ends(["python", str(script)], tmp_path / "work") is None
+
+
+def test_data_and_env_files_keep_their_line_ends(storage: Path, tmp_path: Path) -> None:
+    files = {"a.csv": "1\r\n", "a.gff": "#!genome-build 1\r\n", ".envrc": "#!/bin/sh\r\n", "install.sh": "#!/bin/sh\r\n\0\r\n"}
+    work = prepare_working_dir(str(storage), "job-x", bundle(tmp_path / "code.zip", files))
+    assert {name: (work / name).read_bytes().decode() for name in files} == files
 
 
 def test_a_later_node_or_attempt_keeps_what_a_script_wrote(storage: Path, code: str) -> None:
