@@ -252,8 +252,8 @@ class CheckpointSettings(SpecSection):
         default="auto",
         description=(
             'Seconds between two checkpoints, above 0, up to 604800, or "auto": by their cost and '
-            "the risk of a failure, from a minute to an hour; null: not by time. If `every_steps` "
-            "is null too, the job may train without room for a snapshot."
+            "the risk of a failure, from a minute to an hour or ten writes; null: not by time. "
+            "If `every_steps` is null too, the job may train without room for a snapshot."
         ),
     )
     keep_last: int = Field(
