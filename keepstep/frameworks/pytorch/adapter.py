@@ -42,6 +42,7 @@ from keepstep.frameworks.pytorch.process_groups import (
     lift_timeouts,
     watch_collectives,
 )
+from keepstep.frameworks.pytorch.state.completeness import check_optimizer_state, is_optimizer
 from keepstep.frameworks.pytorch.state.deepspeed import (
     DeepSpeedState,
     find_engine_state,
@@ -169,6 +170,7 @@ class TorchAdapter(FrameworkAdapter):
         self._engines: dict[str, DeepSpeedState] = {}
         self._flat_modules: dict[str, FlatModule] = {}
         self._engine_optimizer_names: set[str] = set()  # a DeepSpeed engine saves these parts
+        self._unchecked_optimizer_names: set[str] = set()  # no snapshot has had their state yet
         self._is_local_sgd = False
         self._ddp_names_on_subgroups: list[str] = []  # these may be different parts of a model
 
@@ -225,6 +227,7 @@ class TorchAdapter(FrameworkAdapter):
         # shards.
         reshard_models()
         self._find_wrappers(parts)
+        self._unchecked_optimizer_names = {name for name in parts if is_optimizer(parts[name])}
         # With local SGD, the ranks' replicas differ on purpose.
         self._is_local_sgd = not self._is_only_rank and any(
             isinstance_by_name(part, LOCAL_SGD) for part in parts.values()
@@ -289,6 +292,9 @@ class TorchAdapter(FrameworkAdapter):
         parts = self._without_engines_optimizers(parts)
         for name, part in parts.items():
             state, placements[name] = self._capture_part(name, part)
+            is_unchecked = name in self._unchecked_optimizer_names
+            if is_unchecked and check_optimizer_state(name, part, state, parts.values()):
+                self._unchecked_optimizer_names.remove(name)
             if isinstance(part, torch.nn.Module):
                 # Split the module's state into shared weights and the rest. ``module_nodes``
                 # converts DTensors and other tensor subclasses to the form in which they are saved.

@@ -133,9 +133,10 @@ def _read_weights_in_place(
 
 def _list_weight_spans(module: torch.nn.Module) -> set[Any]:
     """Return the ``memory_span`` of each of the module's parameters and buffers."""
+    # A wrapper may use the name ``buffers`` for something else.
     return {
         memory_span(tensor)
-        for tensor in (*module.parameters(), *module.buffers())
+        for tensor in (*module.parameters(), *torch.nn.Module.buffers(module))
         if not is_lazy(tensor)
     }
 
