@@ -191,6 +191,10 @@ MAX_WHOLLY_COMPARED_BYTES = 1 << 20  # NumPy does not count writes as torch does
 WATCHED_ITEMS = 256
 WATCHED_ARRAYS = 2048
 _LAZY_WEIGHT = "torch.nn.parameter.UninitializedTensorMixin"
+_HYPERPARAMETER_HOLDERS = (
+    "lightning.pytorch.core.mixins.HyperparametersMixin",
+    "pytorch_lightning.core.mixins.HyperparametersMixin",
+)
 _SHARDED = (
     "deepspeed.DeepSpeedEngine",
     "torch.distributed.fsdp.FullyShardedDataParallel",
@@ -346,6 +350,9 @@ class FieldsWatch(Watch):
         self, value: Any, scope: WatchScope, depth: int, skipped: Collection[str] = ()
     ) -> None:
         super().__init__(value)
+        # Lightning creates `_hparams` at its first read, which would look like a change.
+        if isinstance_by_name(value, *_HYPERPARAMETER_HOLDERS):
+            _ = value.hparams
         self._scope = scope
         self._skipped = {*skipped, *(list_module_internals() if is_module(value) else ())}
         self.watches = {key: scope.watch(item, depth + 1) for key, item in self._read().items()}

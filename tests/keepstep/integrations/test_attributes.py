@@ -329,3 +329,17 @@ def test_a_retry_gets_copies_of_the_model_files_that_attributes_name(tmp_path: P
     retry.attributes.load_state_dict(state)  # as a finished stage does at every restart
     assert Path("a.pt").read_text() == "better"
     assert list(retry.warnings) == [str(tmp_path / "first/b.pt")]
+
+
+@pytest.mark.exhaustive
+def test_hyperparameters_that_lightning_creates_late_are_no_change() -> None:
+    from lightning import LightningDataModule
+
+    class Rows(LightningDataModule):
+        pass
+
+    tracked = Tracked(data := Rows())
+    assert data.hparams == {}
+    assert (tracked.snapshot(), tracked.warnings) == ({}, {})
+    data.hparams.length = 3
+    assert tracked.snapshot()
