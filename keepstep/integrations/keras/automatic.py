@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from collections.abc import Callable
+from contextlib import ExitStack
+from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary
 
 import tensorflow as tf
@@ -12,6 +14,7 @@ from keepstep.frameworks.tensorflow.adapter import TensorFlowAdapter, is_optimiz
 from keepstep.integrations.keras.callback import KeepStep
 from keepstep.integrations.keras.fallback import FitCall, fit_with_backups
 from keepstep.integrations.trainers.entry import describe_keras, find_limit
+from keepstep.patches.tensorflow import FIT
 from keepstep.protocol.rank_config import RankConfig
 from keepstep.protocol.reasons import EventReason
 from keepstep.protocol.report import ProtectionLevel, ProtectionReport
@@ -26,8 +29,7 @@ if TYPE_CHECKING:
 
 _SKIPPED = (
     "KeepStep skipped a fit that had finished before the restart. "
-    "The code up to the next fit runs with the newest weights, "
-    "so what it saves or evaluates differs. "
+    "The code after it has used or saved the model, which has the weights of a later fit. "
     "To avoid that, add the callback keepstep.keras.KeepStep and check its `skipped`"
 )
 MAX_FITS_PER_MODEL = 1000  # each snapshot holds the callbacks' state of them all
@@ -37,6 +39,7 @@ _TOO_MANY_FITS = ProtectionReport(
     "Call run.restore and run.step in your loop",
 )
 _fit_counts: WeakKeyDictionary[keras.Model, int] = WeakKeyDictionary()
+_use_watch = ExitStack()  # its wrappers last from a skipped fit to the next one
 
 
 class _PassiveTensorFlowAdapter(TensorFlowAdapter):
@@ -63,6 +66,7 @@ def fit_with_snapshots(call: FitCall) -> keras.callbacks.History:
 
     Raises SystemExit if the job is being stopped.
     """
+    _use_watch.close()
     run = current_or_start("tensorflow", _PassiveTensorFlowAdapter)
     model = call.model
     adapter = run.adapter
@@ -98,6 +102,33 @@ def fit_with_snapshots(call: FitCall) -> keras.callbacks.History:
     if run.should_stop:
         raise SystemExit(0)  # the rest of the script would test or publish a half-trained model
     if callback.skipped:
-        run.warn(EventReason.STATE_CHANGED, _SKIPPED, _SKIPPED)
+        _watch_use(call, lambda: run.warn(EventReason.STATE_CHANGED, _SKIPPED, _SKIPPED))
     run.leave_trainer(ends_training=False)  # the model's next fit continues the stage
     return history
+
+
+def _watch_use(call: FitCall, warn: Callable[[], None]) -> None:
+    """Call ``warn`` when the script runs the fit's model, reads its weights or saves them."""
+    package = call.package
+    weight_ids = set(map(id, call.model.weights))
+    weight_classes = set(map(type, call.model.weights))
+
+    def note_use(owner: Any) -> None:
+        weights = owner.weights if isinstance(owner, package.layers.Layer) else [owner]
+        is_saver = not isinstance(owner, (package.layers.Layer, *weight_classes))
+        if is_saver or not weight_ids.isdisjoint(map(id, weights)):
+            warn()
+
+    def use(method: Callable[..., Any], /, *args: Any, **options: Any) -> Any:
+        tf.autograph.experimental.do_not_convert(note_use)(args[0] if args else None)
+        return method(*args, **options)
+
+    methods = dict.fromkeys(weight_classes, "numpy __array__") | {
+        package.layers.Layer: "__call__",
+        package.Model: "evaluate predict test_on_batch predict_on_batch save save_weights",
+        tf.train.Checkpoint: "save write",
+        tf.train.CheckpointManager: "save",
+        tf.saved_model: "save",
+    }
+    for owner, names in methods.items():
+        _use_watch.enter_context(FIT.wrap(owner, **dict.fromkeys(names.split(), use)))

@@ -35,15 +35,23 @@ def warnings(shm: Path) -> list[str]:
 
 
 @pytest.mark.parametrize("args", ["keras", "keras mirrored", "tf_keras"])
-def test_the_second_fit_resumes_and_the_job_says_what_may_differ(train: Train, shm: Path, args: str) -> None:
+def test_the_second_fit_resumes_without_a_warning(train: Train, shm: Path, args: str) -> None:
     _, alone = train(f"{args} twice", KEEPSTEP_CALLBACKS="0")
     assert not warnings(shm)
     train(f"{args} twice kill:4")
     assert not StatusPage.open(NodeFiles(shm).status_page(0)).read().has_left_trainer
     assert not warnings(shm)
-    assert train(f"{args} twice renamed", step=8) == ([4, 5], alone)
-    assert "skipped a fit" in warnings(shm)[-1]
+    assert train(f"{args} twice renamed inspects", step=8) == ([4, 5], alone)
+    assert not warnings(shm)
     assert StatusPage.open(NodeFiles(shm).status_page(0)).read().has_left_trainer
+
+
+@pytest.mark.parametrize("package", ["keras", "tf_keras"])
+@pytest.mark.parametrize("use", ["evaluates", "saves", "reads_layer", "calls", "checkpoints"])
+def test_the_job_warns_if_the_model_is_used_after_a_skipped_fit(train: Train, shm: Path, package: str, use: str) -> None:
+    train(f"{package} twice kill:4")
+    train(f"{package} twice {use}", step=8)
+    assert "skipped a fit" in warnings(shm)[-1]
 
 
 @pytest.mark.parametrize("package", ["keras", "tf_keras"])

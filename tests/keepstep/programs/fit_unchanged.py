@@ -41,6 +41,19 @@ for start in (0, 3) if "twice" in options else (0,):
         model.compile("adam", "mse", steps_per_execution=2 if "at_once" in options else 1)
     history = model.fit(x, x, 4, start + 3, 0, callbacks, validation_split=0.2, shuffle="random" in options, initial_epoch=start)
     losses += history.history["val_loss"]
+    if "evaluates" in options:
+        model.evaluate(x, x, verbose=0)
+    if "saves" in options:
+        keras.saving.save_model(model, "model.keras")
+    if "reads_layer" in options:
+        first.get_weights()
+    if "calls" in options:
+        tf.function(model)(x)
+    if "checkpoints" in options:
+        tf.train.Checkpoint(model=model).save("checkpoint")
+    if "inspects" in options:
+        model.summary()
+        tf.data.Dataset.from_tensors(x).map(keras.layers.Rescaling(2.0)).get_single_element()
 print("result=", losses, model.get_weights()[0].tolist(), flush=True)
 if "terminate" in options:
     os.kill(os.getpid(), signal.SIGTERM)
