@@ -1,4 +1,4 @@
-"""What client, server and nodes accept from each other: limits, paths and characters. PURE.
+"""What client, server and nodes accept from each other: limits, paths, numbers and text. PURE.
 
 A client checks a code bundle before it sends anything, the server when the bytes have come.
 Invisible characters can manipulate terminals and browsers.
@@ -6,8 +6,12 @@ Invisible characters can manipulate terminals and browsers.
 
 from __future__ import annotations
 
+import math
+import re
 import unicodedata
 from collections.abc import Container
+from contextlib import suppress
+from typing import Any
 
 MAX_PACKED = 200 * 1024**2  # bytes
 MAX_UNPACKED = 1024**3  # bytes
@@ -49,3 +53,18 @@ def is_hidden(character: str) -> bool:
 def escape_character(character: str) -> str:
     r"""Return the Python escape, such as ``\x1b`` or ``\u202e``."""
     return character.encode("unicode_escape").decode()
+
+
+def read_number(value: Any) -> Any:
+    """Return the number that a text such as "2", "0100" or "1e5" means, and else ``value``.
+
+    A whole number is an int. But "10.000" is not, because its author may mean ten thousand.
+    """
+    if not isinstance(value, str | float):
+        return value
+    with suppress(ValueError):
+        number = float(value)
+        if number.is_integer() and abs(number) < 2**53 and not re.search(r"\.000$", str(value)):
+            return int(number)
+        return number if math.isfinite(number) else value
+    return value

@@ -24,7 +24,7 @@ from keepstep.client.client import FINAL, POLL_S, Client
 from keepstep.client.errors import ApiError, BadInput, ServerDown
 from keepstep.client.submission.job_file import LoadedJobSpec, read_job_file
 from keepstep.common.formatting import format_number, format_quantity
-from keepstep.common.written_numbers import read_number
+from keepstep.common.validation import read_number
 from keepstep.protocol.reasons import Reason
 from keepstep.protocol.report import is_serving_role
 from keepstep.studies import compare, precision, preflight, resume, scaling

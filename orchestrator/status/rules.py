@@ -52,7 +52,9 @@ class JobNeed(NamedTuple):
     @property
     def message(self) -> str:
         fact = ": ".join(filter(None, (self.what, self.evidence)))
-        return " ".join(f"{sentence}." for sentence in (fact, self.remedy) if sentence)
+        # A full stop would turn `--working-dir .` into the parent folder.
+        sentences = filter(None, (fact, self.remedy))
+        return " ".join(text if text.endswith(".`") else f"{text}." for text in sentences)
 
 
 def excerpt(text: str) -> str:

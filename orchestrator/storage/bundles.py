@@ -11,6 +11,7 @@ import errno
 import gzip
 import hashlib
 import logging
+import posixpath
 import re
 import shutil
 import stat
@@ -21,7 +22,7 @@ import time
 import uuid
 import zipfile
 import zlib
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
@@ -35,7 +36,6 @@ from keepstep.client.submission.git_commit import COMMIT_RECORD
 from keepstep.common.secret_files import MAX_KEY_BYTES, USE_SECRETS, is_credential
 from keepstep.common.validation import MAX_ENTRIES, MAX_PACKED, MAX_UNPACKED, is_plain_path
 from orchestrator.jobs.model.entities import CodeCommit
-from orchestrator.storage.archive_layout import place_entries
 from workers.files.tree import format_file_names
 from workers.preparation.working_dir import open_bundle
 from workers.storage.folders import open_folder
@@ -45,6 +45,7 @@ _log = logging.getLogger(__name__)
 GZIP_MAGIC = b"\x1f\x8b"
 TAR_MAGIC = b"ustar"
 TAR_MAGIC_OFFSET = 257
+_ADDED_BY_MACOS = ("__MACOSX/", ".DS_Store", "._")
 REPACK = "pack it again inside its folder with `zip -r code.zip .`"
 LEAVE_OUT = "leave data out, and read it from shared storage"
 # What zipfile, tarfile and gzip raise for a damaged, encrypted or unusual archive.
@@ -156,6 +157,34 @@ def _copy_zip(source: IO[bytes], target: IO[bytes], command: object) -> None:
                     placed = describe_entry(entry.filename, entry.external_attr >> 16)
                     with archive.open(entry) as content, bundle.open(placed, "w") as copy:
                         shutil.copyfileobj(content, copy)
+
+
+def place_entries(names: Collection[str], command: object) -> dict[str, str]:
+    """Return each entry's path in the working directory, or "" to leave it out.
+
+    Some tools of Windows write backslashes. Finder and GitHub put all files into one top folder,
+    which we remove if the job's ``command``, not yet validated, is meant to run inside it.
+    """
+    paths = {name: name.replace("\\", "/").removeprefix("./") for name in names}
+    own_paths = {path for path in paths.values() if path and not path.startswith(_ADDED_BY_MACOS)}
+    tops = {path.partition("/")[0] for path in own_paths}
+    if len(tops) != 1 or not _runs_inside(command, top := tops.pop(), own_paths):
+        return paths
+    return {name: path[len(top) + 1 :] if path in own_paths else "" for name, path in paths.items()}
+
+
+def _runs_inside(command: object, top: str, paths: Collection[str]) -> bool:
+    """Return whether the command names a file or module in ``top`` before it names ``top``."""
+    text = " ".join(map(str, command)) if isinstance(command, list) else str(command)
+    for word in map(posixpath.normpath, re.findall(r"[\w./+@-]+", text)):
+        module = word.replace(".", "/")
+        files = (word, f"{module}.py", f"{module}/__main__.py")
+        if word == top or any(file in paths for file in files):
+            return False
+        # A top folder named .. must stay, so that the archive is refused.
+        if top.strip(".") and any(f"{top}/{file}" in paths for file in files):
+            return True
+    return False
 
 
 def _check_totals(count: int, size: int) -> None:

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from keepstep.client.errors import BadInput
 from keepstep.common.env_expansion import escape_dollars
-from keepstep.common.written_numbers import read_number
+from keepstep.common.validation import read_number
 from keepstep.launcher.command.command_line import SHELL, split_command
 
 if TYPE_CHECKING:

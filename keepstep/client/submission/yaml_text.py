@@ -24,6 +24,7 @@ from keepstep.common.field_paths import KeyValuePairs, find_duplicate_keys
 from keepstep.launcher.command.command_line import join_lines
 
 MAX_VALUES = 100_000
+MAX_LINES = 2000  # of a command to search for comments; twice as many as it may have words
 MAX_DUPLICATES = 200  # to report; aliases can repeat one very often
 _TAG = "tag:yaml.org,2002:"
 _NULL = f"{_TAG}null"
@@ -85,7 +86,7 @@ def _parse_pairs(text: str) -> Any:
     try:
         root = yaml.compose(text)
     except MarkedYAMLError as error:
-        raise BadYamlError(_describe_problem(error), error.problem_mark) from None
+        raise BadYamlError(_describe_problem(error, text), error.problem_mark) from None
     except (YAMLError, ValueError, OverflowError, AssertionError):
         raise BadYamlError("it has a version or characters that YAML does not allow") from None
     if isinstance(root, MappingNode):
@@ -97,12 +98,17 @@ def _parse_pairs(text: str) -> Any:
     return root and _read_node(root, count())
 
 
-def _describe_problem(error: MarkedYAMLError) -> str:
+def _describe_problem(error: MarkedYAMLError, text: str) -> str:
+    if "'\\t'" in str(error.problem):
+        return "YAML allows no tab here; use spaces"
     if error.context == "expected a single document in the stream":
         return "a file can have only one job; remove this `---`"
     # Other errors quote the alias or tag, which may be a secret that starts with * or !.
     is_syntax_error = isinstance(error, ScannerError | ParserError)
-    return error.problem if is_syntax_error and "tag handle" not in error.problem else _UNKNOWN_TAG
+    if not is_syntax_error or "tag handle" in error.problem:
+        return _UNKNOWN_TAG
+    hint = "; replace the file's no-break spaces (U+00A0) with plain ones" if "\xa0" in text else ""
+    return f"{error.problem}{hint}"
 
 
 def _read_node(node: Node, counter: Iterator[int]) -> Any:
@@ -151,7 +157,7 @@ def _unfold_command(node: ScalarNode, text: str) -> str:
     pieces = []
     end = 0
     # Skip the rest of the line with `>`, or else the line with the closing quote.
-    for line in map(str.strip, lines[1:] if node.style == ">" else lines[:-1]):
+    for line in map(str.strip, lines[1:MAX_LINES] if node.style == ">" else lines[:-1][:MAX_LINES]):
         start = end
         end = max(start, node.value.find(line, start) + len(line))
         pieces += [node.value[start:end], "\n" if re.search(r"(?<!\S)#", line) else ""]

@@ -28,8 +28,7 @@ from pydantic import ValidationError
 
 from keepstep.common.field_paths import ChangeError, change_fields, list_changes
 from keepstep.common.secrets import find_written_secret
-from keepstep.common.validation import is_hidden, is_plain_path
-from keepstep.common.written_numbers import read_number
+from keepstep.common.validation import is_hidden, is_plain_path, read_number
 from keepstep.frameworks import registry
 from keepstep.frameworks.registry import BASES, FRAMEWORKS, find_strategy
 from keepstep.launcher.command.command_line import (

@@ -11,7 +11,7 @@ from typing import Annotated, Any, get_args, get_origin
 
 from pydantic import BaseModel, SecretStr
 
-from keepstep.common.written_numbers import read_number
+from keepstep.common.validation import read_number
 from orchestrator.jobs.spec.value_types import make_spec_error
 
 BOOLEANS = {"true": True, "yes": True, "on": True, "false": False, "no": False, "off": False}

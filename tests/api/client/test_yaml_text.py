@@ -19,6 +19,8 @@ ALIAS_CHAIN = "a0: &a0 [x]\n" + "".join(f"a{n}: &a{n} [*a{n - 1}]\n" for n in ra
 ERROR_BY_TEXT = {  # file content -> expected error
     "- a": "must be a mapping",
     "a: [": "not valid YAML",
+    "a:\n\tb: 1": "line 2, column 1: YAML allows no tab here",
+    "a:\xa0b\nc: d": "no-break spaces",
     f"{VALID_SPEC}working_dir: [a]": "working_dir: must be a path",
     f"{VALID_SPEC}working_dir: nowhere": "is not a folder",
     f"{VALID_SPEC}resources: {{nodes: 4, nodes: 4}}": "resources.nodes: is given twice",

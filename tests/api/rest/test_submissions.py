@@ -15,7 +15,6 @@ import pytest
 
 from orchestrator.jobs.model.states import JobState
 from orchestrator.storage import bundles
-from orchestrator.storage.archive_layout import place_entries
 from tests.api.archives import zip_of, zipped
 from tests.api.cli.calls import keepstep
 from tests.api.conftest import Running
@@ -117,7 +116,7 @@ def test_a_tar_with_one_top_folder_runs_inside_it(server: Running) -> None:
     ],
 )
 def test_the_command_decides_whether_a_top_folder_stays(command: str, path: str) -> None:
-    assert place_entries(["src/train.py"], command) == {"src/train.py": path}
+    assert bundles.place_entries(["src/train.py"], command) == {"src/train.py": path}
 
 
 def test_a_script_in_another_folder_is_named(server: Running) -> None:

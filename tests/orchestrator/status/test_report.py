@@ -99,6 +99,11 @@ def test_a_job_without_protection_is_not_said_to_have_resumed() -> None:
     assert "started over" in item.message
 
 
+def test_no_full_stop_follows_a_command_that_ends_with_a_dot() -> None:
+    (item,), _ = report(jobs=[job(**FAILED, spec=make.spec(name="llama", bundle="0" * 64))])
+    assert item.message.endswith("--working-dir .`")
+
+
 def test_the_failures_that_ended_a_job_are_not_handled() -> None:
     incidents = [crash(cause="exception"), crash(at=NOW + 50, lost_s=None, cause="exception")]
     (item,), handled = report(jobs=[job(**FAILED)], incidents=incidents)
