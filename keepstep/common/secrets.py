@@ -244,7 +244,9 @@ def find_secrets(env: Mapping[str, str]) -> list[str]:
 
 
 _PASSWORD_NAME = re.compile(
-    r"PASSW|PASSPHRASE|SECRET|(PASS|PWD?|AUTH|CREDS?|CREDENTIALS?)_?\d*$", re.IGNORECASE
+    r"PASSW|PASSPHRASE|SECRET|(API|ACCESS|AUTH|PRIVATE|HF)_?(KEY|TOKEN)"
+    r"|(PASS|PWD?|AUTH|CREDS?|CREDENTIALS?)_?\d*$",
+    re.IGNORECASE,
 )
 # Names of models and paths consist of words and numbers, as in Qwen2.5-7B or resnext101_32x8d.
 _RANDOM_TEXT = re.compile(

@@ -79,7 +79,8 @@ def mask_variable(line: str) -> str:
 @pytest.mark.parametrize(
     "line",
     [
-        "HF_TOKEN=made-up-words-only",
+        "BOT_TOKEN=made-up-words-only",
+        "API_KEY=made-up",
         "DB_PASS=swordfish",
         "PASSWORD_PROD=swordfish",
         "DATABASE=postgres://me:swordfish@db/runs",
