@@ -2,7 +2,7 @@
 
 Rank 0 decides and writes to the group's store; the others read it at steps known to all. This
 relies on synchronous training: once any rank has finished step s + 2, rank 0 has finished step s.
-No rank ever waits for another here. If a decision arrives late, ranks keep the previous interval
+No rank waits for these decisions. If a decision arrives late, ranks keep the previous interval
 and look again, which costs a few matching snapshots but never yields a wrong state.
 
 Torch's store has no login, and users of the job's other nodes can write to it. That is why every
@@ -30,6 +30,7 @@ from keepstep.protocol.rank_config import RankConfig
 MISSING = "-"
 LAG_STEPS = 2  # steps between a decision and its effect
 SIGNAL_SPREAD_S = 1.0  # seconds within which a signal reaches all ranks
+FIRST_STEP_SPREAD_S = 20.0  # seconds within which all ranks finish their first step
 RETRY_S = 5.0  # the pause after an error of the store, because torch prints a stack at each one
 
 
@@ -97,6 +98,21 @@ class RankAgreement:
                 margin_steps = max(LAG_STEPS, signal_spread_steps)
             self._publish("keepstep/stop", step + margin_steps)
         self.stop_at = self._read("keepstep/stop")
+
+    def post_compared_step(self, step: int) -> None:
+        """Publish the step that this rank compares with its sketch, if it may write."""
+        if not isinstance(self._store, RemoteStore):
+            self._publish("keepstep/compared", step)
+
+    def wait_for_compared_step(self) -> int:
+        """Return the step that another rank compares, or 0 if none says so in time.
+
+        Call it after the first step, which the other ranks can finish without this one.
+        """
+        deadline = time.monotonic() + (0 if self._decides_for_itself_only else FIRST_STEP_SPREAD_S)
+        while not (step := self._read("keepstep/compared")) and time.monotonic() < deadline:
+            time.sleep(0.01)
+        return step or 0
 
     def _publish(self, key: str, number: int) -> None:
         self._call_store(lambda store: store.set(key, self._sign(key, number)))

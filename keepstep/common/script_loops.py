@@ -101,6 +101,7 @@ class StepLoop(NamedTuple):
     place: str
     is_for: bool
     is_fixed: bool  # it runs over a range, and nothing that is restored can shorten it
+    start: str  # the last name in the first argument of ``range(start, end)``, if it has one
     # The first place after the step or the inner loop that changes a part, or has ``run.phase``.
     work: str | None
 
@@ -138,11 +139,20 @@ def find_step_loops(
                     place=f"{file_name}:{parent.lineno}",
                     is_for=isinstance(parent, ast.For),
                     is_fixed=is_fixed,
+                    start=_read_range_start(parent),
                     work=work_places[0] if work_places else None,
                 )
             )
             work_places = []
     return loops
+
+
+def _read_range_start(loop: ast.AST) -> str:
+    for node in ast.walk(loop.iter) if isinstance(loop, ast.For) else ():
+        match node:
+            case ast.Call(func=ast.Name(id="range"), args=[start, _]):
+                return _read_last_name(start)
+    return ""
 
 
 def find_best_scores(file: str) -> set[str]:

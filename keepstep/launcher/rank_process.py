@@ -32,6 +32,7 @@ from pathlib import Path
 
 from keepstep.common.arguments import RESUME_VARIABLE
 from keepstep.frameworks.site import sitecustomize
+from keepstep.frameworks.site.keepstep_shell import RECORD_VARIABLE
 from keepstep.frameworks.trials import seed_libraries
 from keepstep.launcher.command.command_line import add_arguments, rank_command
 from keepstep.launcher.command.program import PythonProgram, cold_command, parse_python, run_program
@@ -117,6 +118,7 @@ def run_rank(config: LauncherConfig, order: StartRank, log: int, cold: bool) -> 
     # program in this fork.
     if program is None:
         os.environ[FACTS_VARIABLE] = error_context
+        os.environ[RECORD_VARIABLE] = str(NodeFiles(Path(config.shm)).last_program(order.rank))
         return _exec_command(command, error_file)
     if cold:
         return _exec_command(cold_command(program, error_context), error_file)

@@ -23,8 +23,13 @@ RUN_MODULE = LibraryPatch(
 )
 EXIT_CODE = LibraryPatch(
     "python.exit_code",
-    "see the exit code of a training below a shell script",
-    {"sys": "exit _getframe", "os": "_exit", "builtins": "exit quit"},
+    "see the exit code of a program below a shell script",
+    {
+        "sys": "exit _getframe",
+        "os": "_exit execv execve",
+        "builtins": "exit quit",
+        "_signal": "getsignal",
+    },
 )
 SEMAPHORE_NAMES = LibraryPatch(
     "python.semaphore_names",

@@ -131,6 +131,10 @@ class NodeFiles:
     def error(self, rank: int) -> Path:
         return self.shm / f"error-{rank}.json"
 
+    def last_program(self, rank: int) -> Path:
+        """How the last Python program of a rank's shell script has ended."""
+        return self.shm / f"program-{rank}"
+
     def note(self, reason: str, key: str) -> Path:
         return self.shm / f"note-{reason}-{key}"
 

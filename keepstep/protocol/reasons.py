@@ -70,7 +70,8 @@ class Reason(StrEnum):
     USER_ERROR = "UserError"
     """the script keeps failing, fails its rehearsal, or has less than `restart.min_protection`"""
     INCOMPLETE = "Incomplete"
-    """all ranks exited with code 0 before the job met its `success` condition"""
+    """all ranks exited with code 0 before the job met its `success` condition, or right after a
+    resume in mid-training"""
     NON_FINITE = "NonFinite"
     """NaN has returned after a rollback. As an event: a metric or a weight was not finite"""
     BUDGET_SPENT = "BudgetSpent"
@@ -131,8 +132,8 @@ class EventReason(StrEnum):
     STATE_NOT_SAVED = "StateNotSaved"
     """something that training changes is in no snapshot, or each JAX rank trains its own model"""
     STATE_CHANGED = "StateChanged"
-    """parts or inputs changed, replicas were dropped, an epoch was empty, or a state may be
-    another's"""
+    """parts or inputs changed, replicas were dropped, an epoch was empty, or a stage was
+    skipped"""
     LOOP_STARTS_OVER = "LoopStartsOver"
     """the loop ignores the restored step, so the job trains too long"""
     WORK_SKIPPED = "WorkSkipped"

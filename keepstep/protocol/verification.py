@@ -74,6 +74,7 @@ class SketchHeader:
     step_seconds: float
     # This rank's newest comparison in this job and stage; UNVERIFIED replaces no other.
     last_verification: Verification | None
+    is_required: bool = False  # the stage may need a repeated step to get its state back
 
 
 @dataclass(frozen=True)

@@ -40,6 +40,7 @@ from keepstep.protocol.report import NEVER_RESTORES, RankPhase, Source
 from keepstep.run.agent_link import AgentLink
 from keepstep.run.script_warnings import UnsavedStateWatch, check_loops
 from keepstep.run.snapshots import SAVE_ERRORS, Snapshotter
+from keepstep.run.stage_proof import StageProof
 from keepstep.run.stages.caller import CONCURRENT, StageCaller, find_caller, has_record
 from keepstep.run.stages.handover import StageOutcome, release_checkpoints
 from keepstep.run.stages.sequence import LastSnapshots, Stage, StageSequence
@@ -106,6 +107,7 @@ class Run:
         # Counts the steps of a script that never calls ``restore``.
         self._unsaved_training: Training | None = None
         self._snapshots: Snapshotter | None = None  # of ``training``, in a job
+        self._proof: StageProof | None = None  # likewise
         self._observers: list[Observer] = []
         self._agent = AgentLink(config)
         started_at = self._agent.earlier_status.started_at if self._agent.earlier_status else 0.0
@@ -153,7 +155,11 @@ class Run:
 
         All ranks see it after the same step.
         """
-        return self._stop.tell_script(self.training is None or self.training.is_at_safe_point)
+        training = self.training
+        may_stop_now = not training or (
+            training.is_at_safe_point and not training.stage.must_repeat_step
+        )
+        return self._stop.tell_script(may_stop_now)
 
     @property
     def force_fp32(self) -> bool:
@@ -203,8 +209,12 @@ class Run:
             release_checkpoints(self.config.shm)
         for observer in self._observers:
             observer.step_finished(metrics)
+        if self._proof and (is_first or training.stage.guess):
+            self._proof.check_guess()
         self._report_step(training, metrics, is_first)
         plan = self._plan_step(training)
+        if self._proof:
+            plan = self._proof.restrict(plan)
         if self._snapshots:
             self._snapshots.carry_out(plan)
         if plan.pauses:
@@ -373,6 +383,7 @@ class Run:
             restored=saved.rank_local if saved else None,
             needs_room=not (config.unprotected or self.is_unasked),
         )
+        self._proof = StageProof(training, self.stages, self._snapshots.verifier, self._agreement)
         warn_unsaved = partial(self._agent.warn, EventReason.STATE_NOT_SAVED)
         self._observers = [
             self._snapshots.verifier,
@@ -436,7 +447,7 @@ class Run:
 
     def _pause(self) -> None:
         """Save this step, and wait until KeepStep ends the process to move the job, or stops it."""
-        if self._snapshots and self._snapshots.has_last_step():
+        if self._snapshots and self._has_saved_last_step():
             self._snapshots.pin_newest()
         elif self._snapshots:
             self._snapshots.take_last(is_regular=True, is_final=False)
@@ -449,17 +460,21 @@ class Run:
 
     # -- the end of a training
 
+    def _has_saved_last_step(self) -> bool:
+        has_last_step = self._snapshots and self._snapshots.has_last_step()
+        return bool(has_last_step or (self._proof and self._proof.has_last_snapshot))
+
     def _save_last_step(self, is_regular: bool, has_loop_ended: bool = False) -> None:
         """Save the last step, if that is safe. ``is_regular``: no other code has run since."""
         training = self.training
         is_stopping = self._stop.is_requested
-        if not (training and self._snapshots) or training.stage.is_replayed:
+        if not (training and self._snapshots) or training.stage.is_replayed or training.stage.guess:
             return
         # After a training's last epoch, the script's work between epochs has run by now.
         is_safe = training.is_at_safe_point or not (is_regular or is_stopping)
         # A script that has not seen ``should_stop`` may have ended in the middle of a step.
         may_be_in_step = is_stopping and self._stop.state is not StopState.SEEN
-        if self._snapshots.has_last_step() or not is_safe or may_be_in_step:
+        if self._has_saved_last_step() or not is_safe or may_be_in_step:
             return
         # Many loops take a batch before they notice their end. Only a job that extends this one
         # would miss it, and that gets a warning.
@@ -486,6 +501,7 @@ class Run:
             last_snapshots = self._snapshots.close() if self._snapshots else LastSnapshots()
             self.stages.end(training.stage, training.job_steps, last_snapshots, outcome)
         self._snapshots = None
+        self._proof = None
         self._observers = []
 
     # -- the end of the process
@@ -522,7 +538,7 @@ class Run:
         is_saved = True
         if self._snapshots and self.training:
             self._snapshots.pin_newest()
-            is_saved = self._snapshots.has_last_step() or self.training.stage.is_replayed
+            is_saved = self._has_saved_last_step() or self.training.stage.is_replayed
         self._end_training(StageOutcome.FINISHED)
         # After a stop, the phase "done" says that the last step is saved.
         if is_saved or not self._stop.is_requested:

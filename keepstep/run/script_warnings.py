@@ -15,7 +15,7 @@ import sys
 import weakref
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
-from itertools import islice
+from itertools import islice, pairwise
 from types import FunctionType, ModuleType, SimpleNamespace
 from typing import Any, NamedTuple
 
@@ -26,6 +26,7 @@ from keepstep.run.agent_link import AgentLink
 from keepstep.run.training import Training
 from keepstep.state.arrays import is_array, is_number, isinstance_by_name, sample_values
 from keepstep.state.parts import get_part_state
+from keepstep.state.tree import StateError
 
 WORK_AFTER_STEP = (
     "The work at {place} comes after run.step, so a restart can skip it once. "
@@ -34,7 +35,16 @@ WORK_AFTER_STEP = (
 RESTARTED_LOOP = (
     "Training resumed after step {step}, but the loop at {place} always runs its full number "
     "of iterations. The job may train longer than you asked. "
-    "Use `while run.steps < N:`, or start the range at `run.steps`"
+    "{remedy}"
+)
+COUNT_STEPS = "Use `while run.steps < N:`, or start the range at `run.steps`"
+COUNT_EPOCHS = (
+    "Use `while data.epoch < N:` with keepstep.data.Batches. "
+    "With another loader, start the range at `run.steps // steps_per_epoch`"
+)
+MISCOUNTED_LOOP = (
+    "run.step: the loop at {place} counts epochs, but starts at a number of steps. "
+    f"After a restart, it would end too early. {COUNT_EPOCHS}"
 )
 EMPTY_PASS = (
     "Training resumed after the last batch of an epoch, so the loader's first pass was empty. "
@@ -44,12 +54,16 @@ EMPTY_PASS = (
 
 
 def check_loops(training: Training, agent: AgentLink, generation: int) -> None:
-    """Read the loops around ``run.step``. Call it before the training counts its first step."""
+    """Read the loops around ``run.step``, before its first step counts. Raises StateError."""
     epoch_ends = training.data.epoch_ends
     try:
         loops = find_step_loops(find_calls(), training.parts.values(), training.stage.caller.loops)
     except RecursionError:  # a huge expression
         loops = []
+    for inner, loop in pairwise(loops):
+        if loop.start == "steps" and inner.is_for:
+            raise StateError(MISCOUNTED_LOOP.format(place=loop.place))
+        training.stage.must_repeat_step |= loop.start not in ("", "epoch")
     # An endless source (``Batches.forever``) in a single loop has no work between its epochs.
     epoch_ends.includes_endless = len(loops) != 1
     # The innermost loop comes first. If snapshots can wait past the end of an epoch, a restart
@@ -62,7 +76,8 @@ def check_loops(training: Training, agent: AgentLink, generation: int) -> None:
         return
     outer = loops[-1]
     if outer.is_fixed:
-        text = RESTARTED_LOOP.format(place=outer.place, step=training.steps)
+        remedy = COUNT_EPOCHS if len(loops) > 1 else COUNT_STEPS
+        text = RESTARTED_LOOP.format(place=outer.place, step=training.steps, remedy=remedy)
         agent.warn(EventReason.LOOP_STARTS_OVER, outer.place, text)
     elif len(loops) > 1 and outer.is_for and epoch_ends.began_with_empty_pass():
         agent.warn(EventReason.STATE_CHANGED, outer.place, EMPTY_PASS.format(place=outer.place))

@@ -227,8 +227,9 @@ class Snapshotter:
         self._random_after_step = self._framework.random_state()
         if not plan.save:
             return
+        is_last = plan.stops or plan.save is Save.LAST_SNAPSHOT
         try:
-            self._take_snapshot(plan.save is Save.CHECKPOINT, is_regular=True, is_last=plan.stops)
+            self._take_snapshot(plan.save is Save.CHECKPOINT, is_regular=True, is_last=is_last)
         except _MemoryInUse:
             self._owed = plan.save
         except NoRoomForSnapshots as error:
@@ -358,8 +359,8 @@ class Snapshotter:
 
     def _copy_state(self, pin: bool, is_regular: bool, is_last: bool) -> None:
         # Begin a sketch, with which a restart from this snapshot can verify itself. A last snapshot
-        # has no next step to record, so its sample only checks the weights for NaN.
-        if is_last:
+        # usually has no next step to record, so its sample only checks the weights for NaN.
+        if is_last and not self._training.stage.must_repeat_step:
             self.verifier.sample_weights()
         else:
             self.verifier.snapshot_begins(self.writer.list_steps(), pin)

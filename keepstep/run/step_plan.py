@@ -16,6 +16,7 @@ class Save(IntEnum):
     NOTHING = 0
     SNAPSHOT = 1
     CHECKPOINT = 2  # a pinned snapshot, which stays until the agent has stored it
+    LAST_SNAPSHOT = 3  # it is never skipped, and gets its pin when the rank pauses or ends
 
 
 class SnapshotStatus(NamedTuple):

@@ -44,10 +44,9 @@ class StopHandler:
         self._agreement.agree_on_stop(step, step_seconds)
         return self._agreement.stop_at or 0
 
-    def tell_script(self, is_safe_point: bool) -> bool:
+    def tell_script(self, may_stop_now: bool) -> bool:
         """Return whether the script should leave its loop, and remember if it has heard that."""
-        may_stop_now = self.is_requested and self._is_alone and is_safe_point
-        if may_stop_now or self.state is StopState.DUE:
+        if (self.is_requested and self._is_alone and may_stop_now) or self.state is StopState.DUE:
             self.state = StopState.SEEN
         return self.state is StopState.SEEN
 

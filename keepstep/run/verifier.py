@@ -1,6 +1,6 @@
 """Records the sketch of the step after each snapshot, and compares the one that a restart repeats.
 
-It never ends a training. Its samples also show the agent whether the weights are NaN.
+Its samples also show the agent whether the weights are NaN.
 
 A sample has a few fixed elements of the state. On a device, it is read without waiting, so its
 values "arrive" later. The "base" of a sketch is its snapshot, or the sample taken there. A rank
@@ -114,6 +114,8 @@ class ResumeVerifier:
         self._has_stepped = False
         self._last_verification: Verification | None = None
         self._expected_sketch: SketchFile | None = None  # for the step that will be repeated
+        self.compared_step: int | None = None  # that step
+        self.verdict: StepVerdict | None = None
         self._selector_by_part: dict[str, LeafSelector] = {}
         self._sampling_problem = ""  # why the newest sample lacks something
         self._current_sample: LateSample | None = None  # None until this step is sampled
@@ -234,6 +236,16 @@ class ResumeVerifier:
         if is_pinned:
             self._pinned_step = step
 
+    def complete_sketch(self) -> None:
+        """Give the newest snapshot its sketch now, because no step follows."""
+        base = self._snapshot_sample
+        if base and not base.has_sketch:
+            self.sample_weights()
+            sample = self._take_sample({})
+            sample.wait()
+            self._pending_sketches.append(_PendingSketch(base, self._training.job_steps, sample))
+            self.store_sketches()
+
     def sample_weights(self) -> None:
         """Sample the current state, which also shows whether the weights are NaN.
 
@@ -266,6 +278,7 @@ class ResumeVerifier:
                     self._place.world_size,
                     self._training.step_seconds,
                     self._last_verification,
+                    self._training.stage.must_repeat_step,
                 )
                 # ``kept_steps`` are the snapshots that a restart may still use, so their
                 # sketches must not be overwritten.
@@ -386,7 +399,9 @@ class ResumeVerifier:
         if obstacle:
             self._publish_verdict(Verification.UNVERIFIED, step=None, detail=obstacle)
         else:
+            assert sketch is not None
             self._expected_sketch = sketch
+            self.compared_step = sketch.header.step
 
     def _find_obstacle(self, sketch: SketchFile | None, saved_world_size: int | None) -> str | None:
         """Return why the resume cannot be compared with ``sketch``, or None if it can.
@@ -441,10 +456,10 @@ class ResumeVerifier:
 
     def _publish_verdict(self, verification: Verification, step: int | None, detail: str) -> None:
         assert self._config.shm is not None
-        verdict = StepVerdict(
+        self.verdict = StepVerdict(
             self._place.generation, verification, step, cut_text(detail, MAX_DETAIL)
         )
-        write_verdict(self._config.shm, self._place.rank, verdict)
+        write_verdict(self._config.shm, self._place.rank, self.verdict)
 
 
 def _select_hints(metrics: Mapping[str, Any]) -> SelectedLeaves:

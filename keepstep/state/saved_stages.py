@@ -17,6 +17,7 @@ from collections.abc import Collection, Sequence
 from dataclasses import asdict, dataclass, field, fields, replace
 from typing import Any, NamedTuple
 
+from keepstep.older_data import stage_keys
 from keepstep.state.saved_arrays import load_tree
 
 REBUILT = {"resize": "rebuild"}  # ``adapt_local_state`` builds it from the values of all ranks
@@ -96,7 +97,7 @@ _WORDS = {
 class StageKey:
     """Identifies a stage across restarts. The texts are hashes, because a command may hold secrets.
 
-    A named stage has its name as ``command``, and no place. ``job`` and ``script`` describe the
+    A named stage has its name as ``command``, and no place. The fields from ``job`` on describe the
     stage, but are no part of its identity.
     """
 
@@ -108,6 +109,17 @@ class StageKey:
     job: str = field(default="", compare=False)
     # The command up to its first option. Empty unless it is the job's own command.
     script: str = field(default="", compare=False)
+    # ``command`` without its timestamps. Not in the repr, whose hash names stored records.
+    timeless_command: str = field(default="", compare=False, repr=False)
+
+    def is_twin(self, other: StageKey) -> bool:
+        """Whether at most their order tells the two stages apart."""
+        return replace(other, repeat=self.repeat) == self
+
+    def is_later_run(self, saved: StageKey) -> bool:
+        """Whether the two differ only in timestamps that each start has put into the command."""
+        is_same_command = self.timeless_command == saved.timeless_command != ""
+        return is_same_command and replace(self, command=saved.command) == saved
 
     def after(self, earlier: Collection[StageKey]) -> StageKey:
         """Return the key that this stage gets if the ``earlier`` ones have begun before it."""
@@ -132,7 +144,7 @@ def find_saved_stage(
     ``is_first``: no other stage has begun in this start. ``is_retry`` says whether a state of
     another job comes from a retry, or from ``start_from``.
     """
-    for index, stage in enumerate(saved):
+    for index, stage in reversed(list(enumerate(saved))):  # a stage may have trained again
         if stage.key == key:
             return index
     if is_first and len(saved) == 1 and _continues_only_stage(key, saved[0], is_retry):
@@ -149,10 +161,10 @@ def _continues_only_stage(key: StageKey, only: StageSummary, is_retry: bool) -> 
     has_other_name = not key.place and not only.key.place
     if is_other_iteration or has_other_name or not only.was_first:
         return False
-    return is_retry_of_script(key, only.key) or not only.is_finished
+    return _is_retry_of_script(key, only.key) or not only.is_finished
 
 
-def is_retry_of_script(key: StageKey, saved: StageKey) -> bool:
+def _is_retry_of_script(key: StageKey, saved: StageKey) -> bool:
     """Return whether another job runs the same script directly, with other options or settings."""
     is_same_script = bool(key.script) and key.script == saved.script
     is_other_call = key.command == saved.command and key.place != saved.place
@@ -233,7 +245,7 @@ def unpack_stages(
     """
     shared = dict(shared)
     own = dict(own)
-    rows = own.pop(STAGES, None) or [({"place": "0.3"}, step, [], False, None)]
+    rows = own.pop(STAGES, None) or [({"place": stage_keys.RELEASE}, step, [], False, None)]
     shared_trees = shared.pop(STAGES, [None])
     stages: list[SavedStage] = []
     for row, stage_shared in zip(rows, shared_trees, strict=True):
@@ -241,7 +253,8 @@ def unpack_stages(
         if isinstance(key_fields, dict):
             key = StageKey(**key_fields)
         else:
-            key = _read_key_of_0_3(key_fields).after([stage.key for stage in stages])
+            key = StageKey(**stage_keys.read_key_fields(key_fields))
+            key = key.after([stage.key for stage in stages])
         if stage_own:
             replicated, rank_local = _join_trees(stage_shared, stage_own)
         else:  # the current stage
@@ -255,14 +268,6 @@ def _join_trees(shared: Any, own: dict[str, Any]) -> tuple[Any, RankLocalState]:
     """Undo ``SavedStage.split``."""
     own = dict(own)
     return own.pop(REPLICA, shared), RankLocalState.from_tree(own)
-
-
-def _read_key_of_0_3(fields: list[str]) -> StageKey:
-    """Return the exact part of a key that release 0.3 has saved. See ``StageCaller.key_in_0_3``."""
-    job, name, place, loops, command_and_lines, program, shell = fields[:7]
-    if not place:
-        return StageKey(name, hyperparameters="0.3", job=job)
-    return StageKey(command_and_lines, "0.3", loops, job=job, script="" if shell else program)
 
 
 def list_local_states(own: dict[str, Any]) -> list[tuple[list[str], RankLocalState]]:

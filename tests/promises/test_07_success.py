@@ -1,4 +1,7 @@
-"""Promise 7: SUCCEEDED means that the training finished. For a command whose steps KeepStep cannot see, it means exit code 0."""
+"""Promise 7: SUCCEEDED means that the training finished.
+
+For a command whose steps KeepStep cannot see, it means exit code 0, and that its last Python program did not crash.
+"""
 
 from typing import Any
 
@@ -27,6 +30,13 @@ def test_a_training_that_raises_below_a_shell_fails(cluster: Cluster) -> None:
     job.leave_note("raise")
 
     assert "ValueError: the script broke" in job.wait_for_state("FAILED")["message"]
+
+
+def test_a_crash_before_the_first_step_below_a_shell_fails(cluster: Cluster) -> None:
+    job = cluster.submit(["bash", "-c", "python -c 'import a_missing_package'; echo done"])
+
+    assert job.wait_for_end()["state"] == "FAILED"
+    assert "a_missing_package" in job.incidents()[0]["excerpt"]
 
 
 @pytest.mark.parametrize(("exit_code", "state"), [(0, "SUCCEEDED"), (3, "FAILED")])

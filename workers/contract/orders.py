@@ -19,6 +19,7 @@ from workers.contract.agent_messages import (
     ShareRepair,
 )
 from workers.contract.messages import NodePlace
+from workers.contract.protection import LastStart
 from workers.contract.secrets import Secrets
 
 # Of each stream in one message; Ray would move larger ones through its object store.
@@ -120,6 +121,7 @@ class PrepareFiles(AgentOrder[tuple[str, ...] | None]):
     has_state: bool  # the ranks restore a state from KeepStep
     rejected: tuple[str, ...] = ()  # fingerprints of checkpoints on which the script has failed
     needs_arguments: bool = False  # even with ``has_state``, for a training without snapshots
+    last_start: LastStart | None = None
 
     @property
     def uses_own_checkpoint(self) -> bool:

@@ -42,6 +42,16 @@ class Rehearsal:
 
 
 @dataclass(frozen=True)
+class LastStart:
+    """The newest start of a job whose files a restart may misread or overwrite."""
+
+    began_at: float
+    ended_at: float | None  # None while it runs, and if a node was lost
+    is_preparing: bool  # the job has made no step yet
+    is_unprotected: bool
+
+
+@dataclass(frozen=True)
 class ProtectionState:
     """What is known about a job's protection and rollbacks."""
 
@@ -55,11 +65,13 @@ class ProtectionState:
     good_steps: Annotated[tuple[int, ...], ValueLimits(10)] = ()
     has_resumed: bool = False  # there is evidence that a restart has worked
     rehearsal: Rehearsal | None = None  # None until the kill or a verdict
+    last_start: LastStart | None = None
+    is_mid_training: bool = False  # the last training with snapshots has not ended
 
     @property
     def is_known(self) -> bool:
         """Whether it has anything that the next attempt needs."""
-        return bool(self.report or self.needs_resume_arguments or self.good_steps or self.rehearsal)
+        return self != ProtectionState()
 
     def abandons(self, step: int, attempt: int, generation: int) -> bool:
         return any(rollback.abandons(step, attempt, generation) for rollback in self.rollbacks)

@@ -5,7 +5,11 @@ from dataclasses import replace
 from workers.policy.accounting import set_preparing, update_time_account
 from workers.policy.active_nodes import update_membership
 from workers.policy.checkpointing import apply_task_results, decide_checkpointing
-from workers.policy.diagnosis.protection import remember_protection, warn_if_started_over
+from workers.policy.diagnosis.protection import (
+    remember_protection,
+    remember_start,
+    warn_if_started_over,
+)
 from workers.policy.diagnosis.rank_progress import (
     follow_reporting,
     mark_ended_if_raised,
@@ -116,7 +120,8 @@ def _record_training_ranks(group: Group, observation: GroupObservation, now: flo
         group = group.with_progress(counted_step=max(rank.step or 0 for rank in ranks))
     group = group.with_progress(best_step=best_step, longest_pause=longest_pause_s)
     # The job's protection says how much of its work a restart would keep.
-    return warn_if_started_over(remember_protection(group, now), reached_step, now)
+    group = remember_start(remember_protection(group, now))
+    return warn_if_started_over(group, reached_step, now)
 
 
 def _describe_preparation(group: Group, observation: GroupObservation) -> str:

@@ -274,6 +274,7 @@ def _report_crash() -> None:
 
 if __name__ == "sitecustomize":
     sys.meta_path.append(_KeepStepFinder())
+    import_module("keepstep_shell").watch_program()
     install_hooks()
     sys.path[:] = [entry for entry in sys.path if entry != FOLDER]
     del sys.modules[__name__]

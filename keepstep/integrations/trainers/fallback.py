@@ -22,9 +22,9 @@ from keepstep.protocol.reasons import EventReason
 from keepstep.protocol.report import ProtectionLevel, ProtectionReport
 from keepstep.run.claim import is_worker
 from keepstep.run.stages.caller import CONCURRENT, StageCaller, find_record, has_record
-from keepstep.run.stages.sequence import KEY_CHANGED
+from keepstep.run.stages.sequence import AmbiguousStage, describe_guess, is_only_later
 from keepstep.run.step_down import leave_warning
-from keepstep.state.saved_stages import StageKey, StageSummary, find_saved_stage, name_differences
+from keepstep.state.saved_stages import StageKey, StageSummary, find_saved_stage
 from keepstep.system.nfs import revalidate
 
 
@@ -75,10 +75,10 @@ class CheckpointFallback:
         if index is None:
             return _Record(f"{uuid.uuid4().hex}.json", asdict(key), start)
         self._has_run_before = True
-        if records[index].checkpoints and saved[index].key != key:
-            differences = name_differences(key, saved[index].key)
-            text = KEY_CHANGED.format(label=caller.label, differences=differences)
-            leave_warning(EventReason.STATE_CHANGED, text)
+        caller = replace(caller, key=key)
+        guess = describe_guess(caller, saved, index)
+        if guess and records[index].checkpoints and not is_only_later(caller, saved, index):
+            raise AmbiguousStage(guess)  # no step is repeated from a trainer's own checkpoint
         return replace(records[index], key=asdict(key), start=start)
 
     def _is_possible(self) -> bool:

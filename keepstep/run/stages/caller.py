@@ -11,11 +11,13 @@ import json
 import os
 import re
 import sys
+import time
 from argparse import Namespace
 from collections.abc import Callable
 from dataclasses import dataclass, field, is_dataclass
 from datetime import date
 from enum import Enum
+from functools import partial
 from hashlib import blake2b
 from itertools import takewhile
 from numbers import Number
@@ -23,9 +25,11 @@ from pathlib import Path, PurePath
 from types import SimpleNamespace
 from typing import Any
 
-from keepstep.common.arguments import read_arguments
+from keepstep.common.arguments import mask_recent_times, read_arguments
 from keepstep.common.script_loops import read_surroundings
 from keepstep.common.user_code import find_calls
+from keepstep.frameworks.site.keepstep_shell import read_shell_text
+from keepstep.older_data import stage_keys
 from keepstep.protocol.rank_config import (
     LAUNCH_VARIABLE,
     RECORDS_VARIABLE,
@@ -34,11 +38,14 @@ from keepstep.protocol.rank_config import (
 )
 from keepstep.state.arrays import isinstance_by_name
 from keepstep.state.saved_stages import StageKey
+from keepstep.system.nfs import revalidate
+from keepstep.system.process_tree import read_process_stat
 
 NAME_VARIABLE = "KEEPSTEP_STAGE"
 # Variables that shells or launch tools set on their own.
 _SET_BY_SHELLS = frozenset({"_", "SHLVL", "PWD", "OLDPWD", "TORCHELASTIC_RUN_ID", LAUNCH_VARIABLE})
 _OPTION_OR_NUMBER = re.compile(r"^--|=|^[-+.\de]*\d$")
+_SUBSTITUTION = re.compile(r"\$(?!@)|`")
 # Limits for reading a loop's value, which may be a dataset.
 _MAX_DEPTH = 3
 _MAX_ITEMS = 32
@@ -50,9 +57,21 @@ class StageCaller:
     """The command and the place in the user's script that begin a stage."""
 
     key: StageKey = field(default_factory=StageKey)
-    key_in_0_3: StageKey | None = None  # finds the stage in a checkpoint of that release
     label: str = ""  # for messages, such as "train.py:31, fold=2"
     loops: frozenset[tuple[str, int]] = frozenset()  # the (file, line) of each loop over stages
+    is_computed: bool = False  # a shell makes up its command, so a restart may give it another key
+    # The variables, the arguments, the lines of the calls, and the scalar values of the loops.
+    origin: tuple[list[str], ...] = ()
+
+    @property
+    def has_unreadable_loops(self) -> bool:
+        """Whether other trainings may get the same key, because it lacks the loops' values."""
+        return bool(self.loops and self.key.place and not self.key.loops)
+
+    def is_saved_as(self, saved: StageKey) -> bool:
+        """Whether that is this stage's key, or a twin's, in the form of release 0.3."""
+        is_old = stage_keys.RELEASE in (saved.place, saved.hyperparameters)
+        return is_old and stage_keys.is_same_stage(saved, self.key, self.origin, hash_value)
 
 
 def find_caller(hyperparameters: str = "") -> StageCaller:
@@ -82,9 +101,7 @@ def find_caller(hyperparameters: str = "") -> StageCaller:
     name = os.environ.get(NAME_VARIABLE, "")
     if name:
         key = StageKey(hash_value(name), loops=loops_hash, job=job)
-        return StageCaller(
-            key, StageKey(key.command, hyperparameters="0.3"), name, frozenset(loops)
-        )
+        return StageCaller(key, name, frozenset(loops))
     # Leave out the local rank, because all ranks need the same key.
     argv = [
         word for word in read_arguments() if not word.startswith(("--local_rank=", "--local-rank="))
@@ -93,21 +110,40 @@ def find_caller(hyperparameters: str = "") -> StageCaller:
     is_direct = os.getsid(0) == os.getpid()
     variables = [] if is_direct else _list_added_variables(os.getsid(0))
     folder = [] if is_direct else [os.path.basename(os.environ.get("PWD", ""))]
+    words = _remove_own_values([*folder, *variables, *argv], job)
+    shell_text = "" if is_direct else _read_shell_texts()
     key = StageKey(
-        command=hash_value(_remove_own_values([*folder, *variables, *argv], job)),
+        command=hash_value(words),
         place=hash_value(places),
         loops=loops_hash,
         hyperparameters=hyperparameters,
         job=job,
         script=hash_value(_words_before_options(argv)) if is_direct else "",
+        timeless_command="" if is_direct else hash_value(_mask_timestamps(words, shell_text)),
     )
     scalars = _describe_loop_values(variables_of_loops, _describe_scalar)
-    key_in_0_3 = StageKey(
-        hash_value([variables, argv, call_lines]), "0.3", _hash_unless_empty(scalars)
-    )
     short_values = [value for value in scalars[:4] if len(value) <= 60]
     label = ", ".join(call_lines[-1:] + short_values) or os.path.basename(sys.argv[0])
-    return StageCaller(key, key_in_0_3, label, frozenset(loops))
+    origin = (variables, argv, call_lines, scalars)
+    is_computed = bool(_SUBSTITUTION.search(shell_text))
+    return StageCaller(key, label, frozenset(loops), is_computed, origin)
+
+
+def _read_shell_texts() -> str:
+    """Return the job's shell script, and the one that has started this process."""
+    with contextlib.suppress(OSError):
+        return "\n".join(map(read_shell_text, {os.getsid(0), os.getppid()}))
+    return ""
+
+
+def _mask_timestamps(words: list[str], shell_text: str) -> list[str]:
+    """Mask the dates and times since this rank's start, unless its shell script spells them out."""
+    with contextlib.suppress(OSError):
+        boot_time = time.time() - time.clock_gettime(time.CLOCK_BOOTTIME)
+        since = boot_time + read_process_stat(os.getsid(0)).started_at
+        mask = partial(mask_recent_times, since=since, with_dates=True)
+        return [word if word.rpartition("=")[2] in shell_text else mask(word) for word in words]
+    return words
 
 
 def describe_command(job: str) -> list[str]:
@@ -202,7 +238,7 @@ def find_record(config: RankConfig, name: str, job: str | None = None) -> Path:
 
 
 def has_record(config: RankConfig, name: str, job: str | None = None) -> bool:
-    return os.path.exists(find_record(config, name, job))
+    return os.path.exists(revalidate(find_record(config, name, job)))
 
 
 def leave_record(config: RankConfig, name: str) -> None:
@@ -210,6 +246,11 @@ def leave_record(config: RankConfig, name: str) -> None:
     with contextlib.suppress(OSError):  # full storage must not end a training
         path.parent.mkdir(parents=True, exist_ok=True)
         path.touch()
+
+
+def remove_record(config: RankConfig, name: str) -> None:
+    with contextlib.suppress(OSError):
+        find_record(config, name).unlink()
 
 
 def name_finished_record(key: StageKey) -> str:

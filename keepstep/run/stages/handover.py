@@ -61,6 +61,8 @@ class StageHandover:
     barriers: int = 0  # how often this rank has called ``wait_for_node``
     # If a stop has interrupted the newest stage: ``step`` when that began.
     stopped_from: int | None = None
+    # What to tell the user if the rank ends now, because a guess has not been proven yet.
+    unproven_guess: str = ""
 
     def write(self, shm: Path, rank: int) -> None:
         """Store it for the next stage and the node's other ranks. Raises OSError."""

@@ -23,6 +23,7 @@ from keepstep.run.stages.caller import (
     has_record,
     leave_record,
     name_finished_record,
+    remove_record,
 )
 from keepstep.run.stages.handover import (
     StageHandover,
@@ -40,7 +41,6 @@ from keepstep.state.saved_stages import (
     StageKey,
     StageSummary,
     find_saved_stage,
-    is_retry_of_script,
     name_differences,
     pack_stages,
     unpack_stages,
@@ -49,7 +49,7 @@ from keepstep.state.tree import StateError, StateUnavailable
 
 PENDING_POLL_S = 0.002
 SAVED_PREFIX = "saved-"  # a name such as "saved-2" chooses a stage of another job by its number
-_NAME_IT = f"give each training its own name in the variable {NAME_VARIABLE}"
+_NAME_IT = f"Name each training, as in {NAME_VARIABLE}=tune"
 BROKEN_OFF = (
     "keepstep.start: an earlier process of this rank failed or was killed during training, "
     "but the job's shell script went on. "
@@ -65,13 +65,14 @@ NOT_RESUMED = (
     "({label}) that differs in {differences}. That one starts from scratch, and the saved state "
     f"stays. If both are the same training, give it a name in the variable {NAME_VARIABLE}"
 )
-KEY_CHANGED = (
-    "The training at {label} gets the job's only saved state, although it differs in "
-    f"{{differences}}. If that state is another training's, the result is wrong: {_NAME_IT}"
+UNPROVEN = (  # an incident shows 300 characters
+    "the training at {label} {doubt}, and no repeated step proves that the saved state is its own. "
+    f"{_NAME_IT}"
 )
-BY_ORDER = (
-    "KeepStep can tell the trainings at {label} apart only by their order, so they get the saved "
-    f"states in order. If the script skips one or changes their order, {_NAME_IT}"
+IF_SURE = "If you are sure that it is, `keepstep retry` continues it"
+TRAINS_AGAIN = (
+    "A finished stage may be the training at {label}, but only their order suggests that. "
+    f"So it trains again. {_NAME_IT}"
 )
 AMBIGUOUS = (  # an incident shows 300 characters
     "restore: this training differs from stage {number} of {job} in {differences}. "
@@ -86,7 +87,7 @@ DROPS_REPLICAS = (
 
 
 class AmbiguousStage(StateError):
-    """The state that another job has saved may belong to another training."""
+    """A saved state may belong to another training."""
 
 
 @dataclass
@@ -102,6 +103,10 @@ class Stage:
     had_finished: bool = False  # before the restart
     # Another stage has saved the newest state, and this one has made no step since.
     is_replayed: bool = False
+    guess: str = ""  # why its saved state may be another's, until a repeated step has matched
+    is_only_later: bool = False  # the guess is only about timestamps in its command
+    # A restart may have to guess, or its loop may end too early. A repeated step shows both.
+    must_repeat_step: bool = False
 
     @property
     def number(self) -> int:
@@ -225,15 +230,19 @@ class StageSequence:
             is_waiting = index not in self._resumed
             is_other_job = stage.key.job != caller.key.job
             is_chosen = is_other_job and caller.label == f"{SAVED_PREFIX}{index + 1}"
-            if is_waiting and (is_chosen or replace(stage.key, repeat=0) == caller.key_in_0_3):
+            if is_waiting and (is_chosen or caller.is_saved_as(stage.key)):
                 return index
         restore = self._config.restore
-        return find_saved_stage(
+        found = find_saved_stage(
             self._next_key(caller),
             saved,
             is_first=not self._handover.begun,
             is_retry=bool(restore and restore.is_retry),
         )
+        if found is None or not _is_by_order(caller, saved, found):
+            return found
+        # A finished stage repeats no step, so only a later one can prove the order.
+        return None if all(stage.is_finished for stage in saved[found:]) else found
 
     # -- the beginning
 
@@ -279,7 +288,12 @@ class StageSequence:
             generators=[name for name, part in parts.items() if is_generator(part)],
             earlier=stages[:index],
         )
+        key = stage.caller.key
+        stage.must_repeat_step = bool(
+            key.repeat or caller.has_unreadable_loops or caller.is_computed
+        )
         saved = None
+        self._check_order(summaries, index)
         if index is None:
             self._check_fresh_start(stage, summaries)
         else:
@@ -290,12 +304,15 @@ class StageSequence:
             stage.saved_steps = saved.steps
             stage.had_finished = saved.finished
             stage.is_replayed = index != saving_index
-            handover.resumed.append((index, asdict(stage.caller.key)))
-            self._announce_resume(stage, saved)
+            handover.resumed.append((index, asdict(key)))
+            self._note_guess(stage, summaries, index)
+            if saved.finished and self._config.position.rank == 0:
+                text = REPLAYED.format(number=stage.number, label=caller.label, steps=saved.steps)
+                print(text, flush=True)
         # After a resize, the other stages are slow to read, and a replayed stage rarely needs them.
         if not (stage.is_replayed and is_resized):
             stage.load_others()
-        handover.begun.append(asdict(stage.caller.key))
+        handover.begun.append(asdict(key))
         self._write_handover(StageOutcome.OPEN)
         return stage, saved
 
@@ -314,6 +331,10 @@ class StageSequence:
             raise AmbiguousStage(
                 AMBIGUOUS.format(number=number, job=other.key.job, differences=differences)
             )
+        if any(other.key == key for other in saved):
+            remove_record(self._config, name_finished_record(key))
+            text = TRAINS_AGAIN.format(label=label)
+            self._warn_on_first_rank(EventReason.STARTED_OVER, text, text)
         text = STARTED.format(number=stage.number, label=label, step=self.job_steps)
         self._warn_on_first_rank(EventReason.STAGE_STARTED, f"stage {stage.number}", text)
         for number, other in waiting.items():
@@ -324,25 +345,29 @@ class StageSequence:
                 )
                 self._warn_on_first_rank(EventReason.STATE_CHANGED, f"unused {number}", text)
 
-    def _announce_resume(self, stage: Stage, saved: SavedStage) -> None:
-        caller = stage.caller
-        values = {"number": stage.number, "label": caller.label, "steps": saved.steps}
-        is_exact = saved.key == caller.key or replace(saved.key, repeat=0) == caller.key_in_0_3
-        restore = self._config.restore
-        is_retry = restore is not None and restore.is_retry
-        starts_from = saved.key.job != caller.key.job and not is_retry
-        is_chosen = caller.label.startswith(SAVED_PREFIX)
-        if not (is_exact or starts_from or is_chosen or is_retry_of_script(caller.key, saved.key)):
-            text = KEY_CHANGED.format(**values, differences=name_differences(caller.key, saved.key))
-            self._warn_on_first_rank(EventReason.STATE_CHANGED, "key", text)
-        has_twin = any(
-            replace(other.key, repeat=0) == replace(caller.key, repeat=0) for other in stage.others
+    def _note_guess(self, stage: Stage, saved: list[StageSummary], index: int) -> None:
+        """Record why the saved state at ``index`` may be another training's, if it may."""
+        if guess := describe_guess(stage.caller, saved, index):
+            stage.guess = f"{guess}. {IF_SURE}"
+            stage.is_only_later = is_only_later(stage.caller, saved, index)
+            stage.must_repeat_step = True
+        if not stage.is_only_later and (stage.guess or not saved[index].is_finished):
+            self._handover.unproven_guess = stage.guess
+
+    def _check_order(self, saved: list[StageSummary], index: int | None) -> None:
+        """Raise AmbiguousStage if the script leaves out a stage on which a guess has counted."""
+        begun = [StageKey(**fields) for fields in self._handover.begun]
+        skips_twin = any(
+            stage.key not in begun and any(map(stage.key.is_twin, begun)) for stage in saved[:index]
         )
-        if has_twin or (caller.loops and not caller.key.loops and caller.key.place):
-            text = BY_ORDER.format(**values)
-            self._warn_on_first_rank(EventReason.STATE_CHANGED, text, text)
-        if saved.finished and self._config.position.rank == 0:
-            print(REPLAYED.format(**values), flush=True)
+        if self._handover.unproven_guess and (index is None or skips_twin):
+            raise AmbiguousStage(self._handover.unproven_guess)
+
+    def confirm(self, stage: Stage) -> None:
+        """Record that a repeated step has proven the stage's guess, and so all earlier ones."""
+        stage.guess = ""
+        self._handover.unproven_guess = ""
+        self._write_handover(StageOutcome.OPEN)
 
     def _warn_on_first_rank(self, reason: EventReason, key: str, text: str) -> None:
         if self._config.position.rank == 0:
@@ -418,7 +443,7 @@ class StageSequence:
             handover.snapshot = snapshots.final or handover.snapshot
             handover.agreed = snapshots.agreed
         has_state = has_trained or stage.saved_steps
-        if outcome is StageOutcome.FINISHED and has_state and self._config.shm:
+        if outcome is StageOutcome.FINISHED and has_state and self._config.shm and not stage.guess:
             leave_record(self._config, name_finished_record(stage.caller.key))
             if not stage.is_replayed:
                 handover.trained_to = job_steps
@@ -433,6 +458,31 @@ class StageSequence:
             # Full shared memory must not end training; the next snapshot reports it.
             with contextlib.suppress(OSError):
                 self._handover.write(self._config.shm, self._config.position.rank)
+
+
+def describe_guess(caller: StageCaller, saved: list[StageSummary], index: int) -> str:
+    """Return why the saved stage at ``index`` may not be that of ``caller``. Empty if it is."""
+    key = saved[index].key
+    # A user who starts from another job's state has asked for it.
+    if key.job == caller.key.job and key != caller.key and not caller.is_saved_as(key):
+        doubt = f"differs in {name_differences(caller.key, key)}"
+    elif _is_by_order(caller, saved, index):
+        doubt = "differs from others only in its order"
+    else:
+        return ""
+    return UNPROVEN.format(label=caller.label, doubt=doubt)
+
+
+def is_only_later(caller: StageCaller, saved: list[StageSummary], index: int) -> bool:
+    """Return whether nothing but the timestamps in its command casts doubt on that stage."""
+    return caller.key.is_later_run(saved[index].key) and not _is_by_order(caller, saved, index)
+
+
+def _is_by_order(caller: StageCaller, saved: list[StageSummary], index: int) -> bool:
+    """Return whether only its order gives ``caller`` a state that this job has saved."""
+    key = saved[index].key
+    has_twin = any(other.key != key and other.key.is_twin(key) for other in saved)
+    return key.job == caller.key.job and (has_twin or caller.has_unreadable_loops)
 
 
 def _check_part_names(saved: SavedStage, parts: Mapping[str, Any]) -> None:

@@ -89,6 +89,7 @@ def test_the_end_of_an_epoch_is_found_behind_a_prefetcher(shm: Path, wrap: Any) 
 
 
 @pytest.mark.parametrize(("resumes_after", "warns"), [(2, False), (3, True)])
+@pytest.mark.usefixtures("named_stage")
 def test_a_resume_after_the_last_batch_of_a_stream_is_named(shm: Path, resumes_after: int, warns: bool) -> None:
     class Stream(torch.utils.data.IterableDataset[int]):
         def __iter__(self) -> Any:
@@ -115,6 +116,7 @@ def test_epochs_of_one_step_get_snapshots_and_a_warning(shm: Path) -> None:
 
 
 @pytest.mark.parametrize("kind", [Batches, StatefulDataLoader])
+@pytest.mark.usefixtures("named_stage")
 def test_the_first_step_after_a_restart_may_end_an_epoch(shm: Path, kind: Any) -> None:
     def train(run: Run) -> None:
         run.restore(data=(data := kind(torch.arange(6), 2)))

@@ -78,13 +78,14 @@ def test_a_checkpoint_cannot_replace_the_code_of_a_job(shm: Path, tmp_path: Path
         started_from(shm, 1, tmp_path / "origin").restore(part=AttributeTracker({}, {}, lambda *_: None))
 
 
-@pytest.mark.usefixtures("named_stage")
-def test_a_finished_stage_stays_foreign_in_the_snapshots_of_the_job(shm: Path, tmp_path: Path) -> None:
+def test_a_finished_stage_stays_foreign_in_the_snapshots_of_the_job(shm: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def train(run: Run, second_steps: int) -> None:
         saver = SimpleNamespace(path="best.pt")
+        monkeypatch.setenv("KEEPSTEP_STAGE", "first")
         run.restore(first=AttributeTracker({"saver": saver}, {}, lambda *_: None))
         while run.steps < 1:
             run.step()
+        monkeypatch.setenv("KEEPSTEP_STAGE", "second")
         run.restore(second=[0])
         while run.steps < second_steps:
             run.step()

@@ -102,6 +102,7 @@ def test_only_an_array_that_stays_in_its_place_is_filled(shm: Path) -> None:
 def test_a_pytorch_without_torch_accelerator_works_on_cpus(shm: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delattr(torch, "accelerator")
     for restored in (None, 1):
+        monkeypatch.setenv("KEEPSTEP_STAGE", "test")
         run, state = torch_run(shm, restored), [torch.zeros(2)]
         run.restore(state=state, data=Batches(torch.ones(4), batch_size=2))
         state[0] += 1

@@ -1,33 +1,16 @@
 """Real groups restart scripts that save their own files, and that are killed in the middle of a save."""
 
-import asyncio
-import shutil
-import zipfile
-from dataclasses import replace
-from pathlib import Path
-from typing import Any
-
 import pytest
 
 from keepstep.launcher.command.command_line import split_command
-from orchestrator.storage.files import JobFileReader
 from tests.keepstep.snapshot.object_store import s3_url as s3_url  # a fixture
-from tests.workers.local_agents import local_spec
-from tests.workers.local_group import Group
+from tests.workers.local_jobs import Jobs
+from tests.workers.local_jobs import jobs as jobs  # a fixture
 from workers.contract.group_spec import ResumePolicy
 from workers.contract.messages import Outcome
-from workers.policy.model.states import Ended
-from workers.preparation.working_dir import job_home
-from workers.storage.folders import open_folder
 
 pytestmark = pytest.mark.exhaustive
 
-PRELUDE = """
-import os, pickle, sys, time
-from pathlib import Path
-rank, generation = int(os.environ["KEEPSTEP_RANK"]), int(os.environ["KEEPSTEP_GENERATION"])
-def kill(): os.kill(os.getpid(), 9)
-"""
 SAVES_AND_DIES = """
 if sys.argv[1:] == ["--continue"]:
     Path(f"result-{rank}").write_text(Path("state").read_text())
@@ -46,45 +29,6 @@ Path("result").write_text(pickle.loads(Path(sys.argv[1].removeprefix("from=")).r
 """
 CONTINUE = ResumePolicy("state", ("--continue",))
 FROM_NEWEST = ResumePolicy("step-*", ("from={newest}",))
-
-
-class Jobs:
-    """Runs one group after the other. The attributes are those of the last."""
-
-    def __init__(self, folder: Path, patch: pytest.MonkeyPatch) -> None:
-        self.folder, self.patch = folder, patch
-
-    def run(self, script: str, resume: ResumePolicy | None, **changes: Any) -> Outcome | None:
-        with zipfile.ZipFile(bundle := self.folder / "code.zip", "w") as packed:
-            packed.writestr("train.py", PRELUDE + script)
-        spec = local_spec(self.folder / "job", bundle_url=str(bundle), **changes)
-        self.spec = replace(spec, restart=replace(spec.restart, resume=resume))
-        asyncio.run(self._run())
-        if spec.storage_url.startswith("s3:"):
-            shutil.rmtree(job_home(spec.storage_url, spec.job_id), ignore_errors=True)
-        self.events = "\n".join(f"{event.reason}: {event.message}" for event in self.group.event_log.events)
-        return self.group.ending.outcome
-
-    async def _run(self) -> None:
-        running = Group(self.spec, self.patch)
-        try:
-            await running.until(lambda: isinstance(running.coordinator.group.state, Ended), within=100)
-            if running.coordinator.group.ending.outcome is not Outcome.LOST:
-                await running.until(lambda: open_folder(self.spec.storage_url).size("outcome.json"))
-            self.group = running.coordinator.group
-        finally:
-            running.kill_coordinator()
-            await running.lose_agents()
-
-    def download(self, path: str) -> bytes:
-        files = JobFileReader(self.spec.job_id, self.spec.storage_url, self.spec.outputs)
-        (file,) = files.find(path)
-        return b"".join(files.read(file, 0, file.bytes))
-
-
-@pytest.fixture
-def jobs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Jobs:
-    return Jobs(tmp_path, monkeypatch)
 
 
 def test_all_nodes_go_on_from_the_checkpoint(jobs: Jobs) -> None:

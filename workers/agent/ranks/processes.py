@@ -129,7 +129,7 @@ class RankProcesses:
         context = self._context
         files = context.shm_files
         # Remove what the rank's previous process has reported, or it would count for the new one.
-        for path_for_rank in (files.error, files.status_page, files.protection):
+        for path_for_rank in (files.error, files.status_page, files.protection, files.last_program):
             path_for_rank(number).unlink(missing_ok=True)
         report = replace(
             self._make_first_report(number, order.generation), recent_times=recent_times

@@ -15,6 +15,7 @@ from keepstep.protocol.verification import read_verdict
 from keepstep.run.claim import NestedLauncher
 from keepstep.run.errors import read_error
 from keepstep.system.process_tree import read_process_state
+from workers.agent.ranks.hidden_failures import find_hidden_failure
 from workers.agent.ranks.rank_reports import (
     StepTimeWindow,
     apply_counted_steps,
@@ -202,6 +203,10 @@ class WatchedRank:
             if code == KILLED and not self.report.reports_steps:
                 code = 1
                 last_error = last_error or _UNFINISHED_TRAINING
+        if code == 0 and not self.report.signaled_by_us:
+            hidden = find_hidden_failure(self.shm, self.report, tail)
+            code = 1 if hidden else 0
+            last_error = hidden or last_error
         # If the rank has failed on its own, look for a full disk, unless one is known already.
         disk_full = self.report.disk_full or None
         may_lack_space = disk_full is None and code > 0 and not self.report.signaled_by_us

@@ -12,12 +12,15 @@ from keepstep.protocol.report import (
     NEVER_RESTORES,
     ProtectionLevel,
     ProtectionReport,
+    RankPhase,
 )
 from keepstep.protocol.sanitizing import quote_job_text
 from workers.contract.messages import FailureClass, RankReport
+from workers.contract.protection import LastStart
 from workers.policy.diagnosis.verdict import FailureVerdict
 from workers.policy.model.causes import FailureCause
 from workers.policy.model.group import Group
+from workers.policy.model.states import Training
 
 UNSEEN_S = 30.0  # a script that shows no step for this long may never show one
 ADD_CALLS = "To get snapshots, call `run.restore` and `run.step` in the script"
@@ -55,6 +58,36 @@ def remember_protection(group: Group, now: float) -> Group:
         return group
     has_stepped_down = any(rank.has_stepped_down for rank in group.ranks)
     return group.with_protection(report=report, has_stepped_down=has_stepped_down)
+
+
+def remember_start(group: Group) -> Group:
+    """Store what the next start must know about this one: its files, and its last training."""
+    ranks = group.ranks
+    has_ended = any(rank.phase is RankPhase.DONE or rank.has_left_trainer for rank in ranks)
+    stepped = [rank for rank in ranks if rank.step and not rank.counted]
+    # After a stop, the ranks end as if their training had.
+    if isinstance(group.state, Training) and (stepped or has_ended):
+        has_ended |= any(rank.phase is RankPhase.START for rank in stepped)
+        group = group.with_protection(is_mid_training=not has_ended)
+    began_at = min((rank.started_at for rank in ranks if rank.started_at), default=None)
+    if began_at is None:
+        return group
+    report = group.protection.report
+    has_stepped = (group.progress.reached_step or 0) > group.spec.first_step
+    is_ready = all(rank.restored is not None or rank.exit_code == 0 for rank in ranks)
+    # That evidence may be from a training with snapshots, which says nothing about this one.
+    resumes_itself = group.protection.has_resumed and not group.progress.reports_steps
+    lacks_state = report in (None, DECLARED) or (report and report.level is ProtectionLevel.NONE)
+    ends = [rank.ended_at for rank in ranks if rank.ended_at]
+    start = LastStart(
+        began_at,
+        max(ends) if len(ends) == group.spec.world_size else None,
+        is_preparing=not (has_stepped or is_ready),
+        is_unprotected=bool(lacks_state) and not resumes_itself,
+    )
+    return group.with_protection(
+        last_start=start if start.is_preparing or start.is_unprotected else None
+    )
 
 
 def decide_protection(group: Group, now: float) -> ProtectionReport | None:

@@ -242,6 +242,31 @@ def judge_success(
     )
 
 
+def judge_idle_resume(
+    ranks: Sequence[RankReport], best_step: int, is_mid_training: bool, now: float
+) -> FailureVerdict | None:
+    """Return a verdict if the ranks have restarted in mid-training, and ended without a step."""
+    first = ranks[0]
+    if not best_step or any(rank.step or rank.has_updates for rank in ranks):
+        return None
+    if first.restored is None and is_mid_training:
+        evidence = (
+            f"the restarted script skipped its training, which had not ended at step {best_step}. "
+            "Let it skip a training only for a file that it writes after the last step"
+        )
+    elif first.restored is not None and first.restored < best_step:
+        evidence = (
+            f"the script resumed at step {first.restored} and ended without another, although it "
+            f"had reached step {best_step} before. Its loop must go on from `run.steps`, or from "
+            "`data.epoch` if it counts epochs"
+        )
+    else:
+        return None
+    return FailureVerdict(
+        FailureClass.USER, FailureCause.INCOMPLETE, first.rank, evidence, "idle_resume", now
+    )
+
+
 def _find_reached_step(rank: RankReport) -> int:
     return max(rank.step or 0, rank.restored or 0)
 

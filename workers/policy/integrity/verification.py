@@ -61,6 +61,8 @@ _BEST_FIRST = (
 
 def is_resume_proven(group: Group, headers: Collection[SketchHeader]) -> bool:
     """Return whether the newest sketches say that a resume of this job and stage has passed."""
+    if any(header.is_required for header in headers):
+        return False
     # The sketches that show a difference may be lost with their node.
     if _last_clear_verdict(group) is Verification.DIFFERS:
         return False
@@ -211,6 +213,8 @@ def _record_verdict(group: Group, now: float, verification: Verification, detail
         remedy = OWN_REMEDY
     elif group.restore is not None:
         group = keep_good_checkpoint(group, group.restore.step)
+    if doubts := group.event_log.doubts:
+        remedy = f"See the warning {doubts[0]} first, which may name the cause. {remedy}"
     return group.with_event(
         now,
         EventReason.RESUME_DIFFERS,
@@ -301,10 +305,10 @@ def _would_skip_failed_code(group: Group, step: int) -> bool:
 
 
 def _is_worth_repeating(sketch: SketchHeader, newest_step: int) -> bool:
-    """Return whether going back to a sketch's base is cheap, and repeats the sketched step."""
+    """Return whether going back to a sketch's base is cheap or required, and repeats its step."""
     steps = newest_step - sketch.base_step
     is_cheap = steps == 1 or steps * sketch.step_seconds <= MAX_REPEAT_SECONDS
-    return sketch.base_step < sketch.step <= newest_step and is_cheap
+    return sketch.base_step < sketch.step <= newest_step and (is_cheap or sketch.is_required)
 
 
 def _list_sketches(group: Group, observation: GroupObservation) -> list[SketchHeader]:

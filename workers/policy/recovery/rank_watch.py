@@ -37,6 +37,7 @@ from workers.policy.diagnosis.verdict import (
     has_only_secondary_failures,
     is_secondary_failure,
     judge_failure,
+    judge_idle_resume,
     judge_success,
     judge_unseen_files,
 )
@@ -405,7 +406,9 @@ def _handle_clean_exit(
         if now - ended_at <= FILES_S and not list_lost_agents(observation, now):
             return wait(group, now, "LookingForFiles")
         return handle_failure(group, now, judge_unseen_files(missing, now))
-    incomplete_verdict = judge_success(ranks, spec.success.steps, missing, now)
+    incomplete_verdict = judge_idle_resume(
+        ranks, group.progress.best_step or 0, group.protection.is_mid_training, now
+    ) or judge_success(ranks, spec.success.steps, missing, now)
     if incomplete_verdict is not None:
         return handle_failure(group, now, incomplete_verdict)
     # The script has ended before we saw it train, so close the open incident now.

@@ -71,6 +71,7 @@ def test_the_step_is_known_before_restore_and_counts_from_zero_without_it(shm: P
 @pytest.mark.parametrize(
     ("restored", "loop", "warned"), [(7, "range(1)", True), (7, "range(run.steps, 8)", False), (None, "range(1)", False)]
 )
+@pytest.mark.usefixtures("named_stage")
 def test_a_loop_that_ignores_the_restored_step_is_reported_after_a_restart(
     shm: Path, tmp_path: Path, restored: int | None, loop: str, warned: bool
 ) -> None:

@@ -7,6 +7,7 @@ from argparse import Namespace
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from datetime import date
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -22,6 +23,7 @@ from keepstep.protocol.notes import read_notes
 from keepstep.protocol.rank_config import read_environment
 from keepstep.protocol.status_page import StatusPage
 from keepstep.run.api import Run
+from keepstep.run.stages.sequence import AmbiguousStage
 from keepstep.state.saved_stages import StageKey, StageSummary, find_saved_stage
 from keepstep.state.tree import StateError
 from tests.keepstep.frameworks.exact_resume import step_lines
@@ -150,9 +152,48 @@ def test_an_unfinished_stage_that_the_script_leaves_out_is_named_and_kept(shm: P
     assert "Stage 1 had not finished at its step 2" in note_texts(shm, "StateChanged")
 
 
-def test_stages_that_differ_only_in_their_order_resume_with_a_warning(shm: Path) -> None:
+def test_a_repeated_step_proves_the_order_of_equal_stages(shm: Path) -> None:
     assert run_from_steps(shm, [0, 5], lambda run: train_stages(run, [1, 1])) == [3, 3]
-    assert "saved states in order" in note_texts(shm, "StateChanged")
+    assert not note_texts(shm, "StateChanged")
+
+
+def train_hidden_amounts(run: Run, amounts: list[int], last_length: int = 3) -> list[int]:
+    """Like ``train_stages``, in a loop whose values KeepStep cannot read."""
+    sums = []
+    for read_amount in [partial(int, amount) for amount in amounts]:
+        total = run.restore(total=np.zeros(1)).total
+        while run.steps < (last_length if len(sums) == len(amounts) - 1 else 3):
+            total = total + read_amount()
+            run.step(total=total)
+        sums.append(int(total[0]))
+    return sums
+
+
+def test_a_training_that_gets_the_state_of_a_skipped_one_stops_before_it_saves(shm: Path) -> None:
+    amounts = [[1], [10], [1]]
+    results = []
+    for restored_step in (0, 2, 2):
+        (shm / "verification-0.json").unlink(missing_ok=True)  # a real restart has another generation
+        try:
+            results += run_from_steps(shm, [restored_step], lambda run: train_hidden_amounts(run, amounts.pop(0)))
+        except AmbiguousStage as error:
+            results.append("KEEPSTEP_STAGE" in str(error))
+    assert results == [3, True, 3]
+
+
+def test_a_guess_without_a_step_to_repeat_stops(shm: Path) -> None:
+    with pytest.raises(AmbiguousStage, match="No recorded update was repeated"):
+        run_from_steps(shm, [0, 3], lambda run: train_hidden_amounts(run, [1], 4 if run.config.restore else 3))
+
+
+def test_a_finished_stage_whose_order_nothing_can_prove_trains_again(shm: Path) -> None:
+    def script(run: Run) -> list[int]:
+        sums = train_hidden_amounts(run, [10] if run.config.restore else [1])
+        run.finish()
+        return sums
+
+    assert run_from_steps(shm, [0, 3], script) == [30]
+    assert "So it trains again" in note_texts(shm, "StartedOver")
 
 
 @pytest.mark.parametrize("name", ["", "folds"])

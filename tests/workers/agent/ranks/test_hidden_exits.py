@@ -66,7 +66,7 @@ def run_shell(home: Path, line: str, ranks: int = 1) -> list[RankReport]:
         ("with contextlib.suppress(ArithmeticError): train(); 1 / 0", 0),
         ("with contextlib.suppress(SystemExit): train(); sys.exit(3)", 0),
         ("terminate_busy_worker()", 0),
-        ("1 / 0", 0),
+        ("1 / 0", 1),
     ],
 )
 def test_a_rank_gets_the_exit_code_of_its_training(tmp_path: Path, program: str, code: int) -> None:
