@@ -185,7 +185,7 @@ class GenerationController:
             return None
         # With an object store and nothing to choose or inherit, no other node depends on our files.
         # So answer at once. ``launch`` still prepares them.
-        if not self._context.storage.is_local and not self._parts.files.prepares_for_all:
+        if not self._context.storage.is_local and not self._parts.files.prepares_for_all(order):
             return ()
         return await self._parts.files.prepare(order, LAUNCH_WAIT_S)
 

@@ -9,6 +9,7 @@ Each background task has a generation and one of these kinds:
 - "prepare": gets the files ready before a launch.
 - "logs", "files": upload while ranks run.
 - "watch": waits for a new checkpoint of the script's own.
+- "writers": notes which files are open for writing, until the first step.
 - "stop", then "retry": copies the last files after the ranks have ended, and tries again.
 - "share", "store": upload a node's files after a success, and store the job's outputs.
 """
@@ -23,16 +24,23 @@ from functools import partial
 from typing import Any
 
 from keepstep.protocol.reasons import EventReason
+from workers.agent.earlier_start import (
+    INCOMPLETE,
+    find_results,
+    keep_results,
+    move_incomplete_files,
+)
 from workers.agent.node_context import NodeContext
 from workers.agent.ranks.processes import RankProcesses
 from workers.agent.script_resume import CheckpointWatch, ScriptResume
 from workers.contract.agent_messages import OutputsResult, ScriptCheckpointStatus
 from workers.contract.messages import FailureClass
 from workers.contract.orders import PrepareFiles
+from workers.contract.protection import LastStart
 from workers.files.inheritance import INHERITED_MARK, inherit_outputs
 from workers.files.mirror import FileMirror
 from workers.files.outputs import BadOutputError, list_outputs, store_outputs
-from workers.files.tree import SCRIPT_TOPS, Changed, TickCallback, format_file_names
+from workers.files.tree import EARLIER_START, SCRIPT_TOPS, Changed, TickCallback, format_file_names
 from workers.policy.lost_nodes import FILES_LOST
 from workers.preparation.context import find_usable_folder
 from workers.storage import folders
@@ -46,6 +54,17 @@ STALL_S = 20.0  # we give up work after this long without progress, if ranks wai
 PATIENT_STALL_S = 120.0  # the same when no rank waits
 # The pauses between attempts to store files. If outputs still fail, the ranks have to run again.
 STORE_PAUSES_S = (1.0, 4.0, 15.0, 60.0)
+# The pauses between two looks at the open files.
+SHORTEST_WATCH_S = 0.5
+LONGEST_WATCH_S = 10.0
+MOVED = (
+    "the last start ended before its first step, while it was writing {}. "
+    f"KeepStep moved that to {INCOMPLETE}/, so the script writes it again. "
+    "To keep such files in place, write them into KEEPSTEP_CHECKPOINT_DIR"
+)
+KEPT = (
+    f"the script may start over and overwrite its results, so {EARLIER_START}/ has a copy of {{}}"
+)
 
 
 class JobFileManager:
@@ -69,6 +88,7 @@ class JobFileManager:
             self._mirror = FileMirror(context.home, context.spec.storage_url, self._report)
         self._tasks: dict[tuple[str, int], asyncio.Task[Any]] = {}  # by kind and generation
         self._attempt = context.spec.attempt
+        self._open_inodes: set[int] = set()  # of files that the last ranks were writing
         self.progress = ProgressClock()
 
     def start(self) -> None:
@@ -81,10 +101,9 @@ class JobFileManager:
         self._start_task_once("logs", generation=0, work=upload_logs)
         self._start_task_once("files", generation=0, work=upload_files)
 
-    @property
-    def prepares_for_all(self) -> bool:
-        """Whether the first node has to choose a checkpoint or inherit outputs for the others."""
-        return self._context.spec.restart.resume is not None or self._may_inherit
+    def prepares_for_all(self, order: PrepareFiles) -> bool:
+        """Whether the first node has to choose, copy or move files for the others."""
+        return bool(self._context.spec.restart.resume or self._may_inherit or order.last_start)
 
     @property
     def _may_inherit(self) -> bool:
@@ -130,13 +149,15 @@ class JobFileManager:
 
     def on_ranks_launched(self, generation: int) -> None:
         """Watch for a checkpoint, which starts a rehearsal, or shows that a restart has worked."""
+        if 0 in self._context.all_ranks:
+            self._start_task_once("writers", generation, partial(self._watch_writers, generation))
         if 0 in self._context.all_ranks and (generation > 0 or self._context.spec.rehearse):
             watch = CheckpointWatch(self._context, self._ranks)
             self._start_task_once("watch", generation, watch.wait_for_checkpoint)
 
     def on_ranks_stopped(self, generation: int) -> None:
         """Cancel the tasks of an ended generation, and copy its last files to an object store."""
-        kinds_to_end = ("store", "share", "prepare", "watch")
+        kinds_to_end = ("store", "share", "prepare", "watch", "writers")
         self._cancel_tasks(
             lambda kind, task_generation: kind in kinds_to_end and task_generation <= generation
         )
@@ -149,7 +170,7 @@ class JobFileManager:
         Return the arguments of ``restart.resume``. Return None if the files are not ready within
         ``wait_s``, or if the work failed. The caller then calls again.
         """
-        if self._mirror is None and not self.prepares_for_all:
+        if self._mirror is None and not self.prepares_for_all(order):
             return ()
         task = self._start_task_once("prepare", order.generation, partial(self._prepare, order))
         await asyncio.wait([task], timeout=wait_s)
@@ -167,7 +188,7 @@ class JobFileManager:
         if self._mirror is not None and not await self._pull_files(self._mirror, order.generation):
             return None
         spec = self._context.spec
-        if not self.prepares_for_all or self._context.index != spec.active_indexes[0]:
+        if not self.prepares_for_all(order) or self._context.index != spec.active_indexes[0]:
             return ()
         policy = spec.restart.resume
         resume = ScriptResume(self._context, policy, order, self._report) if policy else None
@@ -176,8 +197,8 @@ class JobFileManager:
             await self._run_until_stalled(work, PATIENT_STALL_S)
         except Exception as error:  # the ranks must wait, or they would start over
             self._report(
-                "the ranks wait, because KeepStep cannot prepare the files that the script "
-                f"resumes from: {_summarize_error(error)}"
+                "the ranks wait, because KeepStep cannot prepare the script's files: "
+                f"{_summarize_error(error)}"
             )
             return None
         self._resume = resume
@@ -195,17 +216,49 @@ class JobFileManager:
         find_continued = partial(find_usable_folder, spec.continued_url)
         if resume:
             resume.choose(find_continued, tick)
+        if order.last_start and not (resume and resume.status.path):
+            self._set_aside(order.last_start, tick)
         storage = folders.open_folder(spec.storage_url)
         inherits = self._may_inherit and storage.size(INHERITED_MARK) is None
         resumes = order.has_state or (resume and resume.status.path)
         if inherits and resumes and (url := find_continued()):
             inherit_outputs(spec, url, self._context.home, self._context.tmp, self._report, tick)
         # The other nodes need what a retry has copied too.
-        has_new_files = inherits or (len(spec.nodes) > 1 and order.uses_own_checkpoint)
+        has_new_files = (
+            inherits or order.last_start or (len(spec.nodes) > 1 and order.uses_own_checkpoint)
+        )
         if self._mirror is not None and has_new_files:
             self._mirror.push((self._attempt, order.generation), tick)
         if inherits:
             storage.write(INHERITED_MARK, [])
+
+    def _set_aside(self, start: LastStart, tick: TickCallback) -> None:
+        """Keep the results of the last start, and move away what it has left half-written."""
+        spec = self._context.spec
+        home = self._context.home
+        if start.is_preparing and (
+            paths := move_incomplete_files(spec, home, start, self._open_inodes, tick)
+        ):
+            self._report(MOVED.format(format_file_names(paths)))
+        results = find_results(spec, home, start) if start.is_unprotected else {}
+        if not results:
+            return
+        try:
+            keep_results(home, start, results, tick)
+        except folders.StorageFull:
+            self._context.storage.missing_bytes = max(info.st_size for info in results.values())
+            raise
+        self._report(KEPT.format(format_file_names(results)))
+
+    async def _watch_writers(self, generation: int) -> None:
+        """Until the first step, keep ``_open_inodes`` up to date. A kill closes all files."""
+        self._open_inodes = set()
+        pause_s = SHORTEST_WATCH_S
+        while not any(report.step for report in self._ranks.reports()):
+            await asyncio.sleep(pause_s)
+            pause_s = min(1.05 * pause_s, LONGEST_WATCH_S)
+            inodes = await asyncio.to_thread(self._list_open_inodes, generation)
+            self._open_inodes = self._open_inodes if inodes is None else inodes
 
     async def share(self, generation: int) -> OutputsResult:
         """Upload the files of ranks that have succeeded, for the node that stores the outputs."""

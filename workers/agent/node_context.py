@@ -7,12 +7,14 @@ slow down each recovery. ``workers.policy.recovery.readiness`` decides what foll
 
 import asyncio
 import os
+import shutil
 import time
 from collections import deque
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from pathlib import Path
 
+from keepstep.common.formatting import format_bytes
 from keepstep.common.secrets import SecretMask
 from keepstep.protocol.node_files import NodeFiles
 from keepstep.protocol.reasons import EventReason
@@ -205,7 +207,8 @@ class StorageMonitor:
         self._test_file_name = f".probe-{index}"
         self.expects_owner = spec.owns_folder
         self.is_local = local_path(spec.storage_url) is not None  # then ranks run inside it
-        self.reading = StorageProbe(self.require_mounted, changed)
+        self.missing_bytes = 0  # a start waits until that much is free
+        self.reading = StorageProbe(self._require_startable, changed)
         self.writing = StorageProbe(self._write_test_file, changed)
 
     @property
@@ -222,6 +225,16 @@ class StorageMonitor:
             self.expects_owner = True
         elif self.expects_owner:
             raise NotMounted(self._url)
+
+    def _require_startable(self) -> None:
+        self.require_mounted()
+        path = local_path(self._url)
+        if self.missing_bytes and path and shutil.disk_usage(path).free < self.missing_bytes:
+            raise StorageFull(
+                f"the disk is full: a restart first needs {format_bytes(self.missing_bytes)} "
+                "to keep the results of the last start"
+            )
+        self.missing_bytes = 0
 
     def _write_test_file(self) -> None:
         """Raise an error unless this node can write to the job's folder."""

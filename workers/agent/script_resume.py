@@ -32,9 +32,9 @@ from workers.files.mirror import files_folder, find_newest_versions, open_earlie
 from workers.files.tree import (
     SCRIPT_TOPS,
     TickCallback,
-    locate_file,
+    copy_file,
     make_written_test,
-    read_unchanged,
+    move_entry,
     resolve_name,
     walk_files,
 )
@@ -131,11 +131,7 @@ class ScriptCheckpoints:
         temporary = f".incoming-{uuid.uuid4().hex}"
         try:
             self._copy_files(checkpoint, temporary, tick)
-            folder, base = locate_file(self._root, name)
-            folder.make()
-            folder.child(base).remove_all()  # the job's code may have an older one
-            with self._root.entered() as source, folder.entered() as target:
-                os.replace(temporary, base, src_dir_fd=source, dst_dir_fd=target)
+            move_entry(self._root, temporary, name)  # the job's code may have an older one
         finally:
             self._root.child(temporary).remove_all()
         return True
@@ -143,10 +139,8 @@ class ScriptCheckpoints:
     def _copy_files(self, checkpoint: ScriptCheckpoint, target: str, tick: TickCallback) -> None:
         for file, info in walk_files(checkpoint.root, checkpoint.name):
             if stat.S_ISREG(info.st_mode):
-                folder, base = locate_file(self._root, target + file.removeprefix(checkpoint.name))
-                folder.write(base, read_unchanged(checkpoint.root, file, info, tick))
-                with folder.open(base) as copy:
-                    os.utime(copy.fileno(), ns=(info.st_mtime_ns, info.st_mtime_ns))
+                name = target + file.removeprefix(checkpoint.name)
+                copy_file(checkpoint.root, file, info, self._root, name, tick)
 
 
 def _expand_pattern(folder: Path, parts: tuple[str, ...]) -> Iterator[Path]:

@@ -351,6 +351,7 @@ class Coordinator:
             has_state=action.restore.source != Source.NONE,
             rejected=list_rejected(self.group.history.failures),
             needs_arguments=self.group.protection.needs_resume_arguments,
+            last_start=self.group.protection.last_start,
         )
         first_node = spec.active_indexes[0]  # it has rank 0
         rendezvous, resume_arguments = await asyncio.gather(

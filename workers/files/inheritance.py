@@ -14,16 +14,15 @@ from workers.files.outputs import BadOutputError, list_output
 from workers.files.tree import (
     SCRIPT_TOPS,
     TickCallback,
+    copy_file,
     locate_file,
     make_written_test,
-    read_unchanged,
     resolve_name,
 )
 from workers.storage.folders import LocalFolder
 
 # In the job's folder, once the copy is complete. A file that is missing later was deleted.
 INHERITED_MARK = "inherited"
-INCOMING = ".incoming-output"  # outside of ``work/``, so that the script never sees half a file
 
 
 def inherit_outputs(
@@ -33,6 +32,7 @@ def inherit_outputs(
 
     Files that exist stay. Call it only while no rank runs. Raises the errors of disk and storage.
     """
+    root = LocalFolder(home, home)
     job_id = url.rpartition("/")[2]
     with open_earlier_job(url, tmp, say) as (earlier, mirror):
         is_written = make_written_test(LocalFolder(earlier, earlier))
@@ -48,29 +48,12 @@ def inherit_outputs(
                 continue
             files = {path: file for path, file in listed.items() if is_written(file[1])}
             for path, (real_name, info) in files.items():
-                _copy_file(LocalFolder(earlier, earlier), home, real_name, info, tick)
+                folder, base = locate_file(root, real_name)
+                if not folder.stat(base):
+                    copy_file(LocalFolder(earlier, earlier), real_name, info, root, real_name, tick)
                 _copy_links(earlier, home, Path("work", path))
             if files:
                 say(f"KeepStep copied {top} from {job_id}, so the script finds it there")
-
-
-def _copy_file(
-    source: LocalFolder, home: Path, name: str, info: os.stat_result, tick: TickCallback
-) -> None:
-    """Copy a file with its mode and its time, by which scripts find their newest checkpoint."""
-    root = LocalFolder(home, home)
-    folder, base = locate_file(root, name)
-    tick()
-    if folder.stat(base):
-        return
-    root.write(INCOMING, read_unchanged(source, name, info, tick))
-    with root.open(INCOMING) as copy:
-        os.chmod(copy.fileno(), info.st_mode & 0o777 | 0o600)
-        os.utime(copy.fileno(), ns=(info.st_mtime_ns, info.st_mtime_ns))
-    folder.make()
-    tick()  # raises if this work was given up, because ranks may be running by now
-    with root.entered() as incoming, folder.entered() as target:
-        os.replace(INCOMING, base, src_dir_fd=incoming, dst_dir_fd=target)
 
 
 def _copy_links(earlier: Path, home: Path, path: Path) -> None:

@@ -40,6 +40,7 @@ from workers.files.tree import (
     format_file_names,
     is_below,
     locate_file,
+    move_entry,
     read_unchanged,
     walk_files,
 )
@@ -369,12 +370,7 @@ class FileMirror:
         folder.make()  # refuses links on the way
         self._download(path, version, tick)
         tick()  # raises if this work was given up, so that we replace no file after that
-        # A rename cannot replace a folder with a file.
-        old_info = folder.stat(name)
-        if old_info and stat.S_ISDIR(old_info.st_mode):
-            folder.child(name).remove_all()
-        with self._root.entered() as source, folder.entered() as target:
-            os.replace(INCOMING, name, src_dir_fd=source, dst_dir_fd=target)
+        move_entry(self._root, INCOMING, path)
         return folder.stat(name)
 
     def _download(self, path: str, version: FileVersion, tick: TickCallback) -> None:

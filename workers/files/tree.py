@@ -6,6 +6,7 @@ Paths are relative, with forward slashes. A *name* is a path in the job's folder
 
 import contextlib
 import errno
+import fcntl
 import os
 import stat
 from collections.abc import Callable, Iterable, Iterator
@@ -14,7 +15,8 @@ from pathlib import Path
 from workers.storage.folders import LocalFolder, RemoteFolder, Untrusted
 from workers.system.memory_budget import MemoryBudget
 
-SCRIPT_TOPS = ("work", "saved")
+EARLIER_START = "earlier-start"
+SCRIPT_TOPS = ("work", "saved", EARLIER_START)
 # An empty file that is newer than the job's code, and older than all that the job writes.
 UNPACKED = ".unpacked"
 GIT_FOLDER = "work/.git"  # part of the code, and never a result
@@ -139,3 +141,45 @@ def read_unchanged(
                 yield chunk
     except FileNotFoundError:
         raise Changed(f"{path} was removed while it was copied") from None
+
+
+INCOMING_COPY = ".incoming-copy"  # outside of ``work/``, so that the script never sees half a file
+
+
+def copy_file(
+    source: LocalFolder,
+    name: str,
+    info: os.stat_result,
+    root: LocalFolder,
+    target: str,
+    tick: TickCallback,
+) -> None:
+    """Copy a file with its mode and its time, by which scripts find their newest checkpoint.
+
+    Where the file system allows, the copy shares its blocks. Raises Changed, StorageFull, OSError.
+    """
+    folder, base = locate_file(source, name)
+    try:
+        with folder.open(base) as original, root.open(INCOMING_COPY, "wb") as copy:
+            fcntl.ioctl(copy, fcntl.FICLONE, original.fileno())
+            os.fsync(copy)
+    except OSError:
+        root.write(INCOMING_COPY, read_unchanged(source, name, info, tick))
+    with root.open(INCOMING_COPY) as copy:
+        os.chmod(copy.fileno(), info.st_mode & 0o777 | 0o600)
+        os.utime(copy.fileno(), ns=(info.st_mtime_ns, info.st_mtime_ns))
+    tick()  # raises if this work was given up, because ranks may be running by now
+    move_entry(root, INCOMING_COPY, target)
+
+
+def move_entry(root: LocalFolder, name: str, target: str) -> None:
+    """Rename a file or a folder, and replace whatever is at ``target``. Raises OSError."""
+    old_folder, old_base = locate_file(root, name)
+    folder, base = locate_file(root, target)
+    folder.make()
+    # A rename replaces only a file by another.
+    infos = (old_folder.stat(old_base), folder.stat(base))
+    if any(info and stat.S_ISDIR(info.st_mode) for info in infos):
+        folder.child(base).remove_all()
+    with old_folder.entered() as old, folder.entered() as new:
+        os.replace(old_base, base, src_dir_fd=old, dst_dir_fd=new)

@@ -16,7 +16,7 @@ import uuid
 import zipfile
 import zlib
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-from pathlib import Path
+from pathlib import Path, PurePosixPath
 from typing import IO
 
 from dotenv.parser import parse_stream
@@ -89,6 +89,12 @@ def unpack_bundle(url: str | None, into: Path, paths: Collection[str] = EVERYTHI
                 # Mode 0 means that the zip has stored none. The owner may always read and write.
                 executable = 0o100 if prepare_program(target) else 0
                 os.chmod(target, (mode or 0o644) | executable | 0o600)
+
+
+def list_bundle(url: str | None) -> list[PurePosixPath]:
+    """Return the paths of the job's code. Raises UnusableJob, OSError."""
+    with _open_entries(url, EVERYTHING) as entries:
+        return [PurePosixPath(entry.filename) for _, entry in entries]
 
 
 def hash_bundle_paths(url: str | None, paths: Collection[str]) -> str:

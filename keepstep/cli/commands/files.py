@@ -33,7 +33,7 @@ def files(
     """List a job's outputs and the files that it has saved.
 
     outputs/ has the stored outputs, work/ is the working directory, and saved/ is
-    KEEPSTEP_CHECKPOINT_DIR.
+    KEEPSTEP_CHECKPOINT_DIR. earlier-start/ has what KeepStep has set aside before a restart.
     """
     items = connect(state_dir).files(job, path.rstrip("/"))
     if as_json:

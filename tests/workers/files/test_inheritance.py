@@ -39,10 +39,10 @@ def test_a_copy_has_its_own_inode_and_the_old_time(old: Path, new: Path) -> None
     assert (info.st_nlink, info.st_mtime) == (1, 5)
 
 
-@pytest.mark.parametrize("ticks", range(4))
+@pytest.mark.parametrize("ticks", range(3))
 def test_an_interrupted_copy_leaves_no_half_file_and_can_be_repeated(old: Path, new: Path, ticks: int) -> None:
     (old / "out/best.pt").write_text("best")
-    with pytest.raises(StopIteration if ticks in (0, 3) else RuntimeError):
+    with pytest.raises(StopIteration if ticks == 2 else RuntimeError):
         inherit(old, new, iter([None] * ticks).__next__)
     assert not list(filter(Path.is_file, new.rglob("*")))
     inherit(old, new)
