@@ -9,7 +9,7 @@ import pytest
 
 from tests import nfs
 from tests.cluster.conftest import Server, wait_for
-from tests.cluster.nodes.test_unshared_storage import RAY, machine
+from tests.cluster.own_ray import RAY, machine
 
 pytestmark = [pytest.mark.cluster, pytest.mark.exhaustive, pytest.mark.skipif(not nfs.IS_POSSIBLE, reason="needs root and /dev/fuse")]
 LAST_STEP = 150

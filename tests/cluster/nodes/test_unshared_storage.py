@@ -5,29 +5,16 @@ import os
 import socket
 import subprocess
 import tempfile
-from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from tests.cluster.conftest import KEEPSTEP, Server, wait_for
+from tests.cluster.own_ray import RAY, machine
 
 pytestmark = [pytest.mark.cluster, pytest.mark.exhaustive, pytest.mark.skipif(os.geteuid() != 0, reason="mounts file systems")]
-RAY = {"RAY_USE_TLS": "1", "RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN": "0" * 64}
-RAY |= {"RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0"}  # or Ray replaces 127.0.0.1 with the address of a network card
-
-
-@contextmanager
-def machine(folder: Path, *words: str) -> Iterator[int]:
-    command = ["unshare", "--mount", KEEPSTEP, *words, "--temp-dir", str(folder), "--json"]
-    with subprocess.Popen(command, stdout=subprocess.PIPE, env=os.environ | RAY) as process:
-        try:
-            assert process.stdout.readline()
-            yield process.pid
-        finally:
-            process.terminate()
 
 
 def run_doctor(server: Server) -> dict[tuple[str, bool], list[str]]:
