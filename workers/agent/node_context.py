@@ -137,6 +137,7 @@ class StorageProbe:
         self._answered = asyncio.Event()
         self.problem: str | None = None
         self.is_awaited = False
+        self.is_full = False  # that is the problem
 
     def start(self, *, for_verdict: bool = False) -> asyncio.Task[None]:
         """Start to probe unless that is under way. Return the task, which ends when a try passes.
@@ -168,7 +169,7 @@ class StorageProbe:
     async def _repeat_until_passed(self) -> None:
         begun = time.monotonic()
         while True:
-            problem = await self._try_once()
+            problem, self.is_full = await self._try_once()
             # If the coordinator waits for this try, tell it even if the result is the same.
             if self.is_awaited or problem != self.problem:
                 self.problem = problem
@@ -180,19 +181,20 @@ class StorageProbe:
             # The pauses grow with the length of the outage.
             await asyncio.sleep(storage_backoff_s(time.monotonic() - begun))
 
-    async def _try_once(self) -> str | None:
-        """Run the test, and return why it failed. Return None if the storage works."""
+    async def _try_once(self) -> tuple[str | None, bool]:
+        """Run the test. Return why it failed, or None, and whether the storage is full."""
         try:
             await self._calls.make(self._test, limit_s=ANSWER_S)
         except TimeoutError:
-            return f"it did not respond within {ANSWER_S:.0f} s"
+            return f"it did not respond within {ANSWER_S:.0f} s", False
         except Untrusted, IsADirectoryError:
             # The job has left a link, a pipe or a folder where we expect a plain file. The storage
             # itself has answered, so this is no outage.
-            return None
+            return None, False
         except Exception as error:  # storage libraries raise many types
-            return getattr(error, "strerror", None) or str(error) or type(error).__name__
-        return None
+            problem = getattr(error, "strerror", None) or str(error) or type(error).__name__
+            return problem, isinstance(error, StorageFull)
+        return None, False
 
 
 class StorageMonitor:
@@ -217,6 +219,7 @@ class StorageMonitor:
             self.reading.problem,
             self.writing.problem,
             self.reading.is_awaited or self.writing.is_awaited,
+            self.writing.is_full,
         )
 
     def require_mounted(self) -> None:

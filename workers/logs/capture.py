@@ -11,6 +11,7 @@ rank and generation.
 """
 
 import contextlib
+import errno
 import fcntl
 import os
 import select
@@ -80,6 +81,7 @@ class LogPump:
         self._open_parts = remote.parts if remote else LogParts
         self._report_problem = problem
         self._mask = mask
+        self.lacked_space = False  # for some write; whoever looks into that resets it
         self.closed_bytes = 0  # of all logs that have ended
         self._streams: dict[int, _RankStream] = {}  # by rank
         self._by_fd: dict[int, _RankStream] = {}
@@ -264,6 +266,7 @@ class LogPump:
         try:
             stream.parts.write(data, skipped_bytes, printed_at_ns)
         except OSError as error:
+            self.lacked_space |= error.errno in (errno.ENOSPC, errno.EDQUOT)
             if not stream.problem_reported:
                 stream.problem_reported = True
                 cause = error.strerror or error

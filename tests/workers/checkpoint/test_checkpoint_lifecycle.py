@@ -18,6 +18,7 @@ from keepstep.snapshot.slots import SectionKind
 from keepstep.state.tree import StateError
 from tests.keepstep.local_runs import flip_in_slot
 from tests.workers.local_agents import SCRIPT, LocalAgents, led, local_spec
+from tests.workers.local_group import coordinated
 from tests.workers.make import change_group
 from workers.checkpoint.catalog import list_checkpoints, pin_checkpoint, verify_checkpoint
 from workers.contract.agent_messages import RestoreOrder
@@ -302,3 +303,23 @@ async def test_a_share_that_another_coordinator_asked_for_is_waited_for_and_writ
                 await write
         assert len(shares.hanging_writes) == 1
         await release_hanging_writes(group, pipe)
+
+
+PRINTS = """
+import time
+while True:
+    print("x" * 1000, flush=True)
+    time.sleep(0.05)
+"""
+
+
+@pytest.mark.exhaustive
+async def test_a_job_that_only_prints_reports_a_full_storage_until_it_has_room(small_disk: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async with coordinated(local_spec(small_disk / "job"), monkeypatch, PRINTS) as group:
+        await group.until(lambda: any(small_disk.rglob("rank-0.log")), within=100)
+        fill_up(small_disk)
+        await group.until(lambda: group.coordinator.group.checkpointing.node_lacks_space)
+        assert (await group.coordinator.report()).is_storage_full
+        (small_disk / "filler").unlink()
+        await group.until(lambda: not group.coordinator.group.checkpointing.node_lacks_space)
+        assert not (await group.coordinator.report()).is_storage_full

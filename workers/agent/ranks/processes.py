@@ -420,6 +420,9 @@ class RankProcesses:
                 rank.liveness.sample(
                     rank.report.pid, self._log_pump.progress(number), limits_silence
                 )
+        if self._log_pump.lacked_space:  # the probe reports a full storage until it has room again
+            self._log_pump.lacked_space = False
+            self._context.storage.writing.start()
         if self._read_notes() or previous != self._list_urgent_values():
             self._context.notify_change()
 
