@@ -8,7 +8,8 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from keepstep.protocol.rank_config import RankPosition
+from keepstep.protocol.rank_config import RankPosition, read_environment
+from keepstep.run.stages.caller import has_record, leave_record
 from keepstep.snapshot.writing.writer import SnapshotWriter
 from keepstep.state.model_files import copy_atomically
 from orchestrator.storage.files import JobFileReader
@@ -191,6 +192,14 @@ def test_an_input_that_was_just_made_is_found(head: Machine, node: Machine, tmp_
     node((tmp_path / "data").mkdir)
     node((tmp_path / "data" / "rows.csv").write_text, "1")
     assert list(head(source.listing)) == ["rows.csv"]
+
+
+def test_a_rank_sees_the_record_of_another(head: Machine, node: Machine, home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("KEEPSTEP_CHECKPOINT_DIR", str(home / "saved"))
+    config = read_environment()
+    assert not head(has_record, config, "finished")
+    node(leave_record, config, "finished")
+    assert head(has_record, config, "finished")
 
 
 def test_a_rank_sees_the_model_that_another_has_copied(head: Machine, node: Machine, home: Path) -> None:
