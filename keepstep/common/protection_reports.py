@@ -85,8 +85,10 @@ def require_protection(report: ProtectionReport) -> None:
         has_reported_level = files.protection(rank).exists()
         has_restored = is_reporting(status) and status.restored_at
         # A report or a restore shows that KeepStep knows this training. But if a trainer has
-        # returned since, they belong to that trainer, and this training is a new one.
-        if (has_reported_level or has_restored) and not status.has_left_trainer:
+        # returned since, they belong to that trainer, and this training is a new one. If the page
+        # shows this very thread, they belong to an earlier program of the job's shell script.
+        is_known = has_reported_level or has_restored
+        if is_known and not (status.has_left_trainer or status.thread == threading.get_native_id()):
             return
         # After an earlier training, the job still shows that training's steps and level. So detach
         # the status page, which tells the agent to expect no more steps, and publish the new level
@@ -94,5 +96,5 @@ def require_protection(report: ProtectionReport) -> None:
         follows_training = status.has_left_trainer or status.phase is RankPhase.DONE
         if follows_training:
             status_page.detach()
-        if follows_training or report.level.is_below(config.min_protection):
+        if follows_training or is_known or report.level.is_below(config.min_protection):
             publish_protection(config, report)

@@ -95,6 +95,30 @@ def reads_steps(code: ast.AST, variables: Mapping[str, Any]) -> bool:
     return any(owner is None or isinstance_by_name(owner, _RUN_CLASS) for owner in owners)
 
 
+def find_outer_loop(
+    user_frames: Sequence[UserFrame], over_stages: Collection[tuple[str, int]]
+) -> tuple[str, bool]:
+    """Return the place of the outermost running loop, or "", and whether it calls ``run.step``.
+
+    The place includes the calls that lead to it. The loops in ``over_stages`` do not count.
+    """
+    calls = ""
+    for frame in reversed(user_frames):
+        loops = (
+            node for node in _read_statement_path(frame)[1] if isinstance(node, ast.For | ast.While)
+        )
+        loop = next((each for each in loops if (frame.file, each.lineno) not in over_stages), None)
+        if loop:
+            has_step = any(
+                isinstance_by_name(_resolve(node.value, frame.variables), _RUN_CLASS)
+                for node in ast.walk(loop)
+                if isinstance(node, ast.Attribute) and node.attr == "step"
+            )
+            return f"{calls}{os.path.basename(frame.file)}:{loop.lineno}", has_step
+        calls += f"{frame.line} "
+    return "", False
+
+
 class StepLoop(NamedTuple):
     """A loop around ``run.step``. Places look like "train.py:21"."""
 

@@ -168,6 +168,14 @@ def find_calls(*, with_trainer_caller: bool = False) -> list[UserFrame]:
     ]
 
 
+def is_called_from(modules: tuple[str, ...]) -> bool:
+    """Return whether a module whose name begins with one of ``modules`` has led to this call."""
+    frame: FrameType | None = sys._getframe()
+    while frame and not str(frame.f_globals.get("__name__")).startswith(modules):
+        frame = frame.f_back
+    return frame is not None
+
+
 def _copy_locals(frame: FrameType) -> dict[str, Any] | None:
     """Return a copy of a frame's local variables, or None if reading them could change the script.
 

@@ -151,6 +151,9 @@ class FrameworkAdapter(ABC):
         """
         return None
 
+    def watch_updates(self, on_update: Callable[[Any], None], on_step: Callable[[], None]) -> None:
+        """Report each optimizer's update and each step, if the framework shows its updates."""
+
     def step_finished(self) -> None:
         """Take note of a finished step, before its snapshot."""
 

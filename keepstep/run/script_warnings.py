@@ -169,7 +169,7 @@ class UnsavedStateWatch:
         # Spare most scripts the walk through their parts.
         if set(map(id, stateful.values())) <= set(map(id, saved)):
             return
-        known_ids = {id(value) for value in _walk(saved)}
+        known_ids = {id(value) for value in walk_objects(saved)}
         # Beside saved data, another loader is for validation, and needs no position.
         has_saved_data = self._training.owners is not None or any(map(_is_loader, saved))
         receiver = "run.restore" if self._training.owners is None else "the KeepStep callback"
@@ -267,7 +267,7 @@ def _is_loader(value: Any) -> bool:
 def _holds_number(saved: list[Any], number: float) -> bool:
     """Whether the script keeps the number in one of the saved objects, perhaps as a float32."""
     # A library's object does not count: ReduceLROnPlateau has the best score by itself.
-    others = map(_to_number, _walk(saved, enters=_is_scripts_own))
+    others = map(_to_number, walk_objects(saved, enters=_is_scripts_own))
     return any(other is not None and math.isclose(other, number, rel_tol=1e-6) for other in others)
 
 
@@ -296,7 +296,7 @@ def _read_members(value: Any) -> dict[Any, Any]:
     return dict(object.__getattribute__(value, "__dict__"))
 
 
-def _walk(
+def walk_objects(
     roots: Iterable[Any],
     skipped_ids: Collection[int] = (),
     enters: Callable[[Any], bool] = lambda value: True,
@@ -331,7 +331,7 @@ def _take_sample(value: Any, saved_ids: Collection[int]) -> _Sample:
         weights = [weight for weight in value.parameters() if id(weight) not in saved_ids]
         weights.sort(key=lambda weight: not weight.requires_grad)
         return _Sample(weakref.ref(value), _sample_leaves(weights))
-    return _Sample(weakref.ref(value), _sample_leaves(_walk([value], saved_ids)))
+    return _Sample(weakref.ref(value), _sample_leaves(walk_objects([value], saved_ids)))
 
 
 def _sample_leaves(values: Iterable[Any]) -> list[object]:

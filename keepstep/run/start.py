@@ -26,6 +26,7 @@ from keepstep.protocol.report import RankPhase, is_serving_role
 from keepstep.protocol.status_page import StatusPage
 from keepstep.run.api import Run, warn_about_versions
 from keepstep.run.claim import claim_rank
+from keepstep.run.loop_watch import LoopWatch
 from keepstep.run.step_down import step_down
 from keepstep.run.stop import StopState
 from keepstep.system.compat import call_after_fork
@@ -177,6 +178,9 @@ def _join_job(
         current_run = Run(config, adapter.join(config))
     watch_training(has_snapshots=not no_snapshots_report)
     current_run.install_handlers()
+    if config.shm:
+        loop_watch = LoopWatch(current_run)
+        current_run.adapter.watch_updates(loop_watch.update_finished, loop_watch.step_finished)
     # The step counter hooks PyTorch's optimizers, for scripts that report no steps.
     step_counter = sys.modules.get(STEP_COUNTER_MODULE)
     if step_counter and not no_snapshots_report:

@@ -10,6 +10,7 @@ from functools import lru_cache
 from typing import Any
 
 from keepstep.common.protection_reports import (
+    STEP_COUNTER_MODULE,
     is_reporting,
     open_status_page,
     publish_protection,
@@ -115,6 +116,8 @@ def leave_trainer() -> None:
     A script that makes no calls to KeepStep may then go without a step for any length of time.
     """
     unprotected_thread_ids.discard(threading.get_native_id())
+    if STEP_COUNTER_MODULE in sys.modules:
+        sys.modules[STEP_COUNTER_MODULE].end_training()
     run = find_run()
     if run is not None:
         run.leave_trainer(ends_training=True)

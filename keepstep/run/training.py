@@ -104,6 +104,9 @@ class Training:
         self.owners: list[Any] | None = None
         self.attached: dict[str, Callable[[], Any]] = {}  # see ``attach``
         self._restored_attached = saved.rank_local.attached if saved else {}
+        # See ``LoopWatch``. They are saved, because a restart may pass a loop without a step.
+        self.step_loops: dict[str, bool] = {}
+        self.step_loops |= self.attach("step_loops", self.step_loops.copy) or {}
         warn_unsaved = partial(agent.warn, EventReason.STATE_NOT_SAVED)
         replaying = partial(agent.phase, RankPhase.RESTORE)
         self.data = DataPositions(

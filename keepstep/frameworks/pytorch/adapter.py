@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import contextlib
 import os
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 from functools import partial
 from itertools import filterfalse
 from typing import Any, cast
@@ -24,6 +24,7 @@ import torch
 import torch.distributed as dist
 from torch.distributed.tensor import DTensor
 from torch.nn.parallel import DistributedDataParallel
+from torch.optim.optimizer import register_optimizer_step_post_hook
 from torch.utils.data import DataLoader
 
 from keepstep.common.agreement import KeyValueStore
@@ -176,6 +177,7 @@ class TorchAdapter(FrameworkAdapter):
 
         self.queue = None if self.device.type == "cpu" else TorchQueue(self.device)
         self._accumulation = AccumulationTracker()
+        self._on_step: Callable[[], None] = lambda: None
         self._requires_grad = RequiresGradTracker({})
         self._bucket_orders: dict[str, BucketOrder] = {}
         self.timing = TimingHooks(self.device) if launched else None
@@ -541,7 +543,19 @@ class TorchAdapter(FrameworkAdapter):
             return f"{flat_names[0]} has flat shards that fit only {self._world_size} ranks"
         return None
 
+    def watch_updates(self, on_update: Callable[[Any], None], on_step: Callable[[], None]) -> None:
+        pid = os.getpid()
+
+        def after_update(optimizer: torch.optim.Optimizer, args: Any, options: Any) -> None:
+            # Stay out of a compiled graph. Forks inherit the hook.
+            if not torch.compiler.is_compiling() and os.getpid() == pid:
+                on_update(optimizer)
+
+        register_optimizer_step_post_hook(after_update)
+        self._on_step = on_step
+
     def step_finished(self) -> None:
+        self._on_step()
         reshard_models()
         self._accumulation.step_finished()
         for order in self._bucket_orders.values():

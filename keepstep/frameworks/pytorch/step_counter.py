@@ -139,6 +139,11 @@ def stop_counting() -> None:
         _hooks.pop().remove()
 
 
+def end_training() -> None:
+    """Note that a trainer has returned, so the next update belongs to another training."""
+    _counter.has_checked = False
+
+
 @contextlib.contextmanager
 def pause_counting() -> Iterator[None]:
     """Ignore updates that the script will undo, such as those of a search for the learning rate."""
@@ -161,6 +166,7 @@ class _StepCounter:
     """Turns optimizer updates into steps on the status page. Only those of the lead count."""
 
     def __init__(self) -> None:
+        self.has_checked = False  # the protection of the training that is being counted
         self._is_off = False
         self._has_entered = False  # the newest call was ``enter``, not ``leave``
         self._publisher: _StepPublisher | None = None  # None until the first step
@@ -173,13 +179,14 @@ class _StepCounter:
         Before the first step, check that the job may train without ``run.restore``.
         """
         self._has_entered = True
-        if self._publisher or self._is_off or "KEEPSTEP_SHM" not in os.environ:
+        if self.has_checked or self._is_off or "KEEPSTEP_SHM" not in os.environ:
             return
         changes_weights = True
         with contextlib.suppress(Exception):  # ``leave`` reports an unusual optimizer
             changes_weights = not _has_zero_learning_rate(optimizer)
         if changes_weights:
             require_protection(NEVER_RESTORES)
+            self.has_checked = True
 
     def leave(self, optimizer: Optimizer) -> None:
         """Count an update that has finished. After an error, stop counting."""

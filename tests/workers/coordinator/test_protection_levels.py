@@ -80,6 +80,26 @@ def test_a_later_program_with_a_plain_loop_lowers_the_level(run_job: Any) -> Non
     assert (report.outcome, report.checkpoint_step, report.protection.report.level) == ("SUCCEEDED", 6, "none")
 
 
+def test_a_later_program_that_steps_without_a_restore_lowers_the_level(run_job: Any) -> None:
+    only_steps = "import keepstep; keepstep.start().step()"
+    report = run_job("train_with_snapshots()", command=("sh", "-c", f"python train.py && python -c '{only_steps}'"))
+    assert (report.outcome, report.protection.report.level) == ("SUCCEEDED", "none")
+
+
+@pytest.mark.exhaustive
+def test_a_protected_program_after_a_plain_loop_raises_the_level(run_job: Any) -> None:
+    plain_loop = "import time, torch; torch.optim.SGD(torch.nn.Linear(1, 1).parameters()).step(); time.sleep(2)"
+    report = run_job("train_with_snapshots()", command=("sh", "-c", f"python -c '{plain_loop}' && python train.py"))
+    assert (report.outcome, report.protection.report.level) == ("SUCCEEDED", "snapshots")
+
+
+@pytest.mark.exhaustive
+def test_a_plain_loop_in_the_same_program_lowers_the_level(run_job: Any) -> None:
+    plain_loop = "optimizer = torch.optim.SGD(torch.nn.Linear(1, 1).parameters())\nfor _ in range(8):\n    optimizer.step()"
+    report = run_job(f"import torch\ntrain_with_snapshots()\n{plain_loop}", framework="pytorch", strategy="ddp")
+    assert (report.outcome, report.protection.report.level) == ("SUCCEEDED", "none")
+
+
 def test_a_script_cannot_catch_the_refusal_of_too_little_protection(run_job: Any) -> None:
     report = run_job("try:\n    fall_back()\nexcept Exception:\n    time.sleep(600)", min_protection="snapshots", max_user_errors=3)
     assert (report.reason, report.generation) == ("UserError", 0)
