@@ -85,7 +85,7 @@ def describe_save_error(error: Exception) -> ProtectionReport:
         return ProtectionReport(ProtectionLevel.NONE, reason, "Enlarge shared memory")
     remedy = "Use another version of that library, or the newest KeepStep"
     if isinstance(error, StateError):
-        remedy = "Keep only tensors and plain values in it"
+        remedy = getattr(error, "remedy", "Keep only tensors and plain values in it")
     elif not isinstance(error, PatchMismatch):
         cause = repr(error)
     reason = f"KeepStep cannot save the trainer's state ({cause})"

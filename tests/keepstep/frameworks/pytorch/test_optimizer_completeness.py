@@ -113,5 +113,5 @@ def test_a_trainer_falls_back_to_its_own_checkpoints(shm: Path) -> None:
     obstacles: list[ProtectionReport] = []
     run.restore_trainer(TrainerOptions(fall_back=lambda report: obstacles.append(report) or report), model=model, optimizer=optimizer)
     train(run, model, optimizer)
-    assert "optimizer holds 10 values" in obstacles[0].reason
+    assert [obstacle.remedy for obstacle in obstacles] == ["Use an optimizer whose state_dict has its moments"]
     assert newest_step(shm) == 0
