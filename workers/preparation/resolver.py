@@ -14,7 +14,6 @@ import tempfile
 import time
 import tomllib
 from collections.abc import Callable
-from ctypes.util import find_library
 from dataclasses import dataclass, field, replace
 from functools import partial
 from importlib.metadata import Distribution
@@ -28,6 +27,7 @@ from packaging.version import Version
 
 from keepstep.frameworks.registry import FRAMEWORKS, TESTED
 from keepstep.protocol.node_files import read_job_text
+from keepstep.system.xxh3 import load_system_library
 from workers.contract.group_spec import RuntimeSpec
 from workers.preparation import lock, working_dir
 from workers.preparation.context import PreparationContext, UnusableJob
@@ -428,9 +428,8 @@ def _list_rank_requirements(runtime: RuntimeSpec, uv: UvRunner) -> list[str]:
     Few environments have xxhash. Without a network, the system's library of that name serves.
     """
     is_offline = "UV_OFFLINE" in uv.variables and runtime.image is None
-    return (
-        ["numpy>=1.23"] if is_offline and find_library("xxhash") else ["numpy>=1.23", "xxhash>=3"]
-    )
+    has_library = is_offline and load_system_library() is not None
+    return ["numpy>=1.23"] if has_library else ["numpy>=1.23", "xxhash>=3"]
 
 
 def _list_missing_frameworks(framework: str, asked: set[str], importable: list[str]) -> list[str]:

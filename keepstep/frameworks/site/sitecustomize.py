@@ -8,7 +8,7 @@ import atexit
 import os
 import sys
 from importlib import import_module
-from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
+from importlib.machinery import EXTENSION_SUFFIXES, ModuleSpec, PathFinder, SourceFileLoader
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -20,8 +20,9 @@ FOLDER_VARIABLE = "KEEPSTEP_SITE"
 JOB_VARIABLE = "KEEPSTEP_JOB_ID"
 PYTHON_VARIABLE = "KEEPSTEP_PYTHON"  # the job's own interpreter
 SEED_VARIABLE = "KEEPSTEP_SEED"
-# The version tag of the job's own interpreter, a colon, and the folder that has its NumPy.
-NUMPY_VARIABLE = "KEEPSTEP_NUMPY"
+# The packages that a rank needs. Each variable has the ABI tag of the job's own interpreter, a
+# colon, and the folder in which that finds the package.
+PACKAGE_VARIABLES = {"numpy": "KEEPSTEP_NUMPY", "xxhash": "KEEPSTEP_XXHASH"}
 # Only the rank's own process gets the seed, so that the runs of a shell loop differ.
 RANK_PID_VARIABLE = "KEEPSTEP_RANK_PID"
 # The function that seeds each module's global generator. Keras takes its seeds from ``random``.
@@ -104,6 +105,7 @@ HOOKS = {
 _MULTIPROCESSING = "multiprocessing.process"
 _WATCHED = [*SEED_FUNCTIONS, *HOOKS, _MULTIPROCESSING]
 _OLDEST_PYTHON = (3, 10)
+_ABI_TAG = EXTENSION_SUFFIXES[0]  # such as ".cpython-312-x86_64-linux-gnu.so"
 _STEP_DOWN = """import sys
 from keepstep.protocol.report import ProtectionLevel, ProtectionReport
 from keepstep.run.step_down import step_down
@@ -124,11 +126,11 @@ def export_hooks() -> None:
     os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, (FOLDER, os.environ.get("PYTHONPATH"))))
     os.environ[FOLDER_VARIABLE] = FOLDER
     os.environ[PYTHON_VARIABLE] = sys.executable
-    import_module("keepstep.system.xxh3").export_library()
-    numpy = import_module("importlib.util").find_spec("numpy")
-    if numpy and numpy.origin:
-        folder = os.path.dirname(os.path.dirname(numpy.origin))
-        os.environ[NUMPY_VARIABLE] = f"{sys.implementation.cache_tag}:{folder}"
+    for name, variable in PACKAGE_VARIABLES.items():
+        package = import_module("importlib.util").find_spec(name)
+        if package and package.origin:
+            folder = os.path.dirname(os.path.dirname(package.origin))
+            os.environ[variable] = f"{_ABI_TAG}:{folder}"
 
 
 def _prepare_library(name: str, library: "Any") -> None:
@@ -152,7 +154,7 @@ def _run_hook(hook: LibraryHook, library: "Any") -> None:
     if hook.trains and os.environ.get(CALLBACKS_VARIABLE) == "0":
         return
     # The remedy depends on how far we get.
-    remedy = "Run the script with Python 3.10 or newer, and install numpy there"
+    remedy = "Run the script with Python 3.10 or newer, and install numpy and xxhash there"
     try:
         _check_interpreter()
         remedy = "Use a version of the library that KeepStep supports"
@@ -241,16 +243,16 @@ class _LibraryFinder:
 
 
 class _KeepStepFinder:
-    """Gives KeepStep and NumPy to an interpreter that lacks them, such as one that the job's shell
-    script has activated. NumPy works only in the same version of Python.
+    """Gives KeepStep and its packages to an interpreter that lacks them, such as one that the
+    job's shell script has activated. The packages work only in the same version of Python.
     """
 
     def find_spec(
         self, name: str, path: object = None, target: object = None
     ) -> "ModuleSpec | None":
-        tag, _, numpy_parent = os.environ.get(NUMPY_VARIABLE, "").partition(":")
-        if name == "numpy" and tag == sys.implementation.cache_tag:
-            return PathFinder.find_spec(name, [numpy_parent])
+        tag, _, parent = os.environ.get(PACKAGE_VARIABLES.get(name, ""), "").partition(":")
+        if tag == _ABI_TAG:
+            return PathFinder.find_spec(name, [parent])
         if name != "keepstep":
             return None
         package_parent = FOLDER.rsplit(os.sep, 3)[0]  # without keepstep/frameworks/site

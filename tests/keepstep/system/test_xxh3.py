@@ -1,6 +1,8 @@
 """An interpreter without the package xxhash gets the same checksums."""
 
+import ctypes
 from typing import Any
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -8,12 +10,8 @@ import xxhash
 
 from keepstep.system import xxh3
 
+pytestmark = pytest.mark.skipif(xxh3.load_system_library() is None, reason="the system has no libxxhash")
 DATA = np.random.default_rng(0).bytes(100_000)
-
-
-@pytest.fixture(autouse=True)
-def jobs_library(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv(xxh3.LIBRARY_VARIABLE, xxhash._xxhash.__file__)
 
 
 @pytest.mark.parametrize("data", [b"", b"a", DATA, memoryview(DATA)[7:300], np.ones((3, 5)), np.array(2.0)], ids=range(6))
@@ -28,3 +26,8 @@ def test_pieces_after_a_reset_give_the_checksum_of_the_whole() -> None:
     checksum.update(DATA[:999])
     checksum.update(DATA[999:])
     assert checksum.digest() == xxhash.xxh3_64_digest(DATA)
+
+
+def test_a_library_from_before_the_final_xxh3_is_not_used(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(ctypes, "CDLL", lambda _: Mock(XXH_versionNumber=lambda: 703))
+    assert xxh3.load_system_library.__wrapped__() is None
