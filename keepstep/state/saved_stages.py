@@ -17,7 +17,7 @@ from collections.abc import Collection, Sequence
 from dataclasses import asdict, dataclass, field, fields, replace
 from typing import Any, NamedTuple
 
-from keepstep.older_data import stage_keys
+from keepstep.older_data import stage_keys, trainer_states
 from keepstep.state.saved_arrays import load_tree
 
 REBUILT = {"resize": "rebuild"}  # ``adapt_local_state`` builds it from the values of all ranks
@@ -259,6 +259,8 @@ def unpack_stages(
             replicated, rank_local = _join_trees(stage_shared, stage_own)
         else:  # the current stage
             replicated, rank_local = _join_trees(shared, own)
+        if stage_keys.RELEASE in (key.place, key.hyperparameters):
+            trainer_states.upgrade_trainer_state(rank_local)
         stages.append(SavedStage(key, steps, generators, replicated, rank_local, finished))
     # The current stage is the one without a listed tree.
     return stages, shared_trees.index(None)
