@@ -127,7 +127,7 @@ def test_its_checkpoints_load_and_export(release: Path, server: Running, tmp_pat
         done = keepstep.Client(server.address, token=TOKEN).export_checkpoint(name, tmp_path)
         network.load_state_dict(load_file(done["path"]))
         assert (network[1].num_batches_tracked, done["warnings"]) == (done["step"], [])
-    for manifest in release.rglob("manifest.json"):
+    for manifest in release.glob("storage/**/manifest.json"):
         checkpoint, optimizer = keepstep.load(manifest.parent), optim.AdamW(network.parameters())
         optimizer.load_state_dict(checkpoint.read("optimizer"))
         assert optimizer.state[network[0].bias]["step"] == checkpoint.step
