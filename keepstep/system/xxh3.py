@@ -9,7 +9,7 @@ from __future__ import annotations
 import ctypes
 import sys
 from functools import cache
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 LIBRARY = "libxxhash.so.0"
 _FIRST_STABLE_VERSION = 800  # before 0.8.0, XXH3 gave other checksums
@@ -33,7 +33,7 @@ class CtypesXxh3:
     """Stands in for ``xxhash.xxh3_64``. It takes any contiguous buffer."""
 
     def __init__(self, data: Any = b"") -> None:
-        self._library: Any = load_system_library()
+        self._library = cast("ctypes.CDLL", load_system_library())
         self._state = ctypes.c_void_p(self._library.XXH3_createState())
         self.reset()
         self.update(data)

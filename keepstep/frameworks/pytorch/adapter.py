@@ -61,7 +61,6 @@ from keepstep.frameworks.pytorch.state.gradients import (
     BucketOrder,
     list_unsynced,
     restore_unsynced,
-    restore_window,
     track_bucket_orders,
 )
 from keepstep.frameworks.pytorch.state.modules import (
@@ -475,6 +474,8 @@ class TorchAdapter(FrameworkAdapter):
         self._accumulation.ignore_gradients()
         restore_unsynced(parts, rank_local.unsynced)
         if rank_local.window:
+            from keepstep.older_data.gradient_windows import restore_window
+
             restore_window(parts, rank_local.window)
         self._requires_grad.apply(rank_local.requires_grad)
         # This comes last, because restoring a loader draws random numbers.

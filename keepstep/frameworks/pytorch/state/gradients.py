@@ -34,9 +34,7 @@ from keepstep.dataloading.position import ACCELERATE_LOADERS
 from keepstep.frameworks.pytorch.state.deepspeed import has_open_window
 from keepstep.frameworks.pytorch.state.fsdp import find_unreduced_params
 from keepstep.frameworks.pytorch.state.sharded import (
-    fit_layout,
     list_parameters,
-    match_strides,
 )
 from keepstep.frameworks.pytorch.wrappers import (
     ACCELERATE_OPTIMIZER,
@@ -48,8 +46,6 @@ from keepstep.frameworks.pytorch.wrappers import (
 )
 from keepstep.patches.pytorch import SKIPPED_UPDATES
 from keepstep.state.arrays import isinstance_by_name
-from keepstep.state.in_place import write_in_place
-from keepstep.state.tree import StateError
 
 # After this many steps in a row in which all optimizers have updated, we stop recording the
 # gradients that they leave behind. That record takes time for each parameter.
@@ -308,32 +304,6 @@ def restore_unsynced(parts: dict[str, Any], names: Collection[str]) -> None:
     for name, ddp in find_ddp_modules(parts).items():
         if name in names:
             ddp.require_forward_param_sync = False
-
-
-def restore_window(parts: dict[str, Any], saved: dict[str, Any]) -> None:
-    """Continue with an open window that release 0.3 has saved.
-
-    Raises StateError if a parameter is missing or has another shape.
-    """
-    restore_unsynced(parts, saved["unsynced"])
-    for name, gradients in saved["gradients"].items():
-        params = list_parameters(parts[name])
-        for index, gradient in gradients.items():
-            fitted = (
-                fit_layout(f"gradient {index}", gradient, params[index])
-                if index < len(params)
-                else None
-            )
-            if fitted is None or fitted.shape != params[index].shape:
-                raise StateError(
-                    f"the saved gradients do not fit into {name}: "
-                    f"parameter {index} is missing or has another shape"
-                )
-            param = params[index]
-            # Keep an existing gradient tensor, because a CUDA graph or DDP's bucket may refer to
-            # it.
-            if not write_in_place(param.grad, fitted):
-                param.grad = match_strides(param, fitted).to(param.device)
 
 
 class BucketOrder:

@@ -9,7 +9,8 @@ import torch
 from torch.nn.parallel import DistributedDataParallel
 
 from keepstep.frameworks.pytorch.adapter import TorchAdapter
-from keepstep.frameworks.pytorch.state.gradients import REGULAR_STEPS, AccumulationTracker, restore_window
+from keepstep.frameworks.pytorch.state.gradients import REGULAR_STEPS, AccumulationTracker
+from keepstep.older_data.gradient_windows import restore_window
 from keepstep.protocol.rank_config import read_environment
 from keepstep.run.training import LONGEST_WINDOW
 from keepstep.snapshot.slots import list_snapshots
