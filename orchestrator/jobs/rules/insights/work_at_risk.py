@@ -77,7 +77,7 @@ def describe_cost(job: Job) -> str | None:
     so_far = f" and repeats {format_steps(loss.steps, loss.seconds)}" if loss else ""
     text = f"After a failure, the training starts over{so_far}, unless the script resumes by itself"
     return (
-        f"{text}. A restart may overwrite the script's results. "
+        f"{text}. Its results so far are copied to earlier-start/. "
         "To forbid restarts, set `restart.enabled: false`"
     )
 
