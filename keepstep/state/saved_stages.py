@@ -118,7 +118,9 @@ class StageKey:
 
     def is_later_run(self, saved: StageKey) -> bool:
         """Whether the two differ only in timestamps that each start has put into the command."""
-        is_same_command = self.timeless_command == saved.timeless_command != ""
+        has_timestamp = self.timeless_command not in ("", self.command)
+        # Keys of release 0.4 lack that hash.
+        is_same_command = has_timestamp and saved.timeless_command in ("", self.timeless_command)
         return is_same_command and replace(self, command=saved.command) == saved
 
     def after(self, earlier: Collection[StageKey]) -> StageKey:

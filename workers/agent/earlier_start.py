@@ -13,6 +13,7 @@ import stat
 from collections import defaultdict
 from collections.abc import Collection
 from dataclasses import dataclass
+from itertools import count
 from pathlib import Path, PurePosixPath
 
 from keepstep.common.file_formats import is_complete_file
@@ -35,44 +36,47 @@ from workers.preparation.working_dir import list_bundle
 from workers.storage.folders import LocalFolder, local_path, read_small_file
 
 RECORD = "start.json"  # says how long the start ran whose results are kept
-INCOMPLETE = f"{EARLIER_START}/incomplete"
 _MODEL_SUFFIXES = (*SUFFIXES, ".msgpack", ".joblib", ".pickle", ".onnx", ".gguf", ".hdf5", ".eqx")
 _MODEL_NAMES = re.compile(
     r"checkpoint|ckpt|/state(\.\w+)?$|(?<![a-z])(model|weights|best)(?![a-z])[^/]*$", re.IGNORECASE
 )
+_TOKENIZER_NAMES = re.compile(r"(tokenizer|vocab|bpe|spm|piece)[^/]*$", re.IGNORECASE)
 _LOG_WORDS = re.compile(r"(?<![a-z])(logs?|wandb|mlruns|mlflow|tfevents)(?![a-z])|\.(out|err)$")
 
 
 def _is_model_file(name: str) -> bool:
     # Tokenized corpora end in .bin too.
-    return bool(_MODEL_NAMES.search(name)) or (
-        name.endswith(_MODEL_SUFFIXES) and not name.endswith(".bin")
-    )
+    has_suffix = name.endswith(_MODEL_SUFFIXES) and not name.endswith(".bin")
+    return bool(has_suffix or _MODEL_NAMES.search(name)) and not _TOKENIZER_NAMES.search(name)
 
 
-def _list_plain_files(root: LocalFolder, top: str) -> dict[str, os.stat_result]:
-    return {
-        name: info
-        for name, info in walk_files(root, top, skips_caches=True)
-        if stat.S_ISREG(info.st_mode) and not is_below(name, GIT_FOLDER)
-    }
+def _list_plain_files(root: LocalFolder, top: str, tick: TickCallback) -> dict[str, os.stat_result]:
+    files = {}
+    for name, info in walk_files(root, top, skips_caches=True):
+        tick()
+        if stat.S_ISREG(info.st_mode) and not is_below(name, GIT_FOLDER):
+            files[name] = info
+    return files
+
+
+def _is_output(spec: GroupSpec, name: str) -> bool:
+    return any(is_below(name, f"work/{path}") for path in spec.outputs.values())
 
 
 # -- results
 
 
-def find_results(spec: GroupSpec, home: Path, start: LastStart) -> dict[str, os.stat_result]:
+def find_results(
+    spec: GroupSpec, home: Path, start: LastStart, tick: TickCallback
+) -> dict[str, os.stat_result]:
     """Return the outputs and model files to keep. There are none if an earlier start ran longer."""
     root = LocalFolder(home, home)
     is_written = make_written_test(root)
-    outputs = [f"work/{path}" for path in spec.outputs.values()]
     results = {
         name: info
-        for name, info in (
-            _list_plain_files(root, "work") | _list_plain_files(root, "saved")
-        ).items()
-        if is_written(info)
-        and (_is_model_file(name) or any(is_below(name, top) for top in outputs))
+        for top in ("work", "saved")
+        for name, info in _list_plain_files(root, top, tick).items()
+        if is_written(info) and (_is_model_file(name) or _is_output(spec, name))
     }
     with contextlib.suppress(FileNotFoundError, ValueError, TypeError, KeyError):
         kept = json.loads(read_small_file(root.child(EARLIER_START), RECORD, 1000))
@@ -129,8 +133,8 @@ class _Piece:
 
 def move_incomplete_files(
     spec: GroupSpec, home: Path, start: LastStart, open_inodes: Collection[int], tick: TickCallback
-) -> list[str]:
-    """Move away what a start was still writing when it died, and return the paths.
+) -> tuple[list[str], str]:
+    """Move away what a start was still writing when it died. Return the paths, and where to.
 
     ``open_inodes`` were open for writing just before.
     """
@@ -152,10 +156,12 @@ def move_incomplete_files(
         is_recent = died_at - piece.written_at <= min(pause_s, LONGEST_PAUSE_S)
         if piece.is_open or (is_recent and piece.may_be_cut_off):
             paths += piece.paths
+    folders = (f"{EARLIER_START}/incomplete-{number}" for number in count(1))
+    folder = next(folder for folder in folders if not root.child(folder).exists())
     for path in paths:
         tick()
-        move_entry(root, f"work/{path}", f"{INCOMPLETE}/{path}")
-    return paths
+        move_entry(root, f"work/{path}", f"{folder}/{path}")
+    return paths, folder
 
 
 def _list_pieces(
@@ -169,13 +175,15 @@ def _list_pieces(
     code = {part for name in list_bundle(spec.bundle_url) for part in (name, *name.parents)}
     groups: dict[str, dict[str, os.stat_result]] = defaultdict(dict)
     tops: dict[str, set[str]] = defaultdict(set)
-    for name, info in _list_plain_files(root, "work").items():
-        tick()
+    for name, info in _list_plain_files(root, "work", tick).items():
         path = PurePosixPath(name).relative_to("work")
         # A script may check for any of its new folders, so the outermost one counts.
         top = next(
             (part for part in (*reversed(path.parents[:-1]), path) if part not in code), None
         )
+        # Scripts that make predictions go on after those that they have finished.
+        if _is_output(spec, name):
+            top = path if info.st_ino in open_inodes else None
         if top and not _LOG_WORDS.search(str(path)):
             group = re.sub(r"\d+", "#", str(top))
             groups[group][name] = info

@@ -25,7 +25,6 @@ from typing import Any
 
 from keepstep.protocol.reasons import EventReason
 from workers.agent.earlier_start import (
-    INCOMPLETE,
     find_results,
     keep_results,
     move_incomplete_files,
@@ -59,8 +58,9 @@ SHORTEST_WATCH_S = 0.5
 LONGEST_WATCH_S = 10.0
 MOVED = (
     "the last start ended before its first step, while it was writing {}. "
-    f"KeepStep moved that to {INCOMPLETE}/, so the script writes it again. "
-    "To keep such files in place, write them into KEEPSTEP_CHECKPOINT_DIR"
+    "KeepStep moved that to {}/, so the script writes it again. "
+    "To keep such files in place, list them in `outputs`, "
+    "or write them into KEEPSTEP_CHECKPOINT_DIR"
 )
 KEPT = (
     f"the script may start over and overwrite its results, so {EARLIER_START}/ has a copy of {{}}"
@@ -236,11 +236,11 @@ class JobFileManager:
         """Keep the results of the last start, and move away what it has left half-written."""
         spec = self._context.spec
         home = self._context.home
-        if start.is_preparing and (
-            paths := move_incomplete_files(spec, home, start, self._open_inodes, tick)
-        ):
-            self._report(MOVED.format(format_file_names(paths)))
-        results = find_results(spec, home, start) if start.is_unprotected else {}
+        if start.is_preparing:
+            paths, folder = move_incomplete_files(spec, home, start, self._open_inodes, tick)
+            if paths:
+                self._report(MOVED.format(format_file_names(paths), folder))
+        results = find_results(spec, home, start, tick) if start.is_unprotected else {}
         if not results:
             return
         try:

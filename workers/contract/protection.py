@@ -66,7 +66,7 @@ class ProtectionState:
     has_resumed: bool = False  # there is evidence that a restart has worked
     rehearsal: Rehearsal | None = None  # None until the kill or a verdict
     last_start: LastStart | None = None
-    is_mid_training: bool = False  # the last training with snapshots has not ended
+    is_mid_training: bool = False  # the ranks were last seen inside their loop
 
     @property
     def is_known(self) -> bool:
@@ -78,4 +78,6 @@ class ProtectionState:
 
     def for_retry(self) -> ProtectionState:
         """Return the part of this state that a retry of the job starts with."""
-        return ProtectionState(needs_resume_arguments=self.needs_resume_arguments)
+        return ProtectionState(
+            needs_resume_arguments=self.needs_resume_arguments, is_mid_training=self.is_mid_training
+        )

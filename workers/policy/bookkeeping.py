@@ -120,7 +120,7 @@ def _record_training_ranks(group: Group, observation: GroupObservation, now: flo
         group = group.with_progress(counted_step=max(rank.step or 0 for rank in ranks))
     group = group.with_progress(best_step=best_step, longest_pause=longest_pause_s)
     # The job's protection says how much of its work a restart would keep.
-    group = remember_start(remember_protection(group, now))
+    group = remember_start(remember_protection(group, now), now)
     return warn_if_started_over(group, reached_step, now)
 
 

@@ -2,11 +2,11 @@
 
 Every such program loads this file, with any Python from 3.6 on. So it imports next to nothing.
 
-The record is one line: the exit code, 1 if the script handles a failure, and the program's name.
-A signal leaves no time to write, so the code says "killed" while the program runs.
+The record has a line with two flags and the program's name: whether the script tests its exit code,
+and whether it runs in the background. Then follows a byte with the exit code of each program that
+has ended since. A signal leaves no time to write one.
 """
 
-import atexit
 import os
 import sys
 from importlib import import_module
@@ -17,8 +17,6 @@ if TYPE_CHECKING:
 
 RECORD_VARIABLE = "KEEPSTEP_PROGRAM_RECORD"
 MAX_SCRIPT_BYTES = 1 << 20
-_KILLED = -9
-_EXIT_MODULE = "keepstep.common.training_exit"
 _TESTS_EXIT_CODE = ("if ", "elif ", "while ", "until ", "timeout ")
 
 
@@ -35,66 +33,52 @@ def read_shell_text(pid: int) -> str:
     return os.fsdecode(b"\n".join(pieces))
 
 
-def _is_failure_handled(name: str) -> bool:
-    lines = read_shell_text(os.getppid()).replace("\\\n", " ").splitlines()
-    return any(
-        "||" in line.partition(name)[2] or line.lstrip().startswith(_TESTS_EXIT_CODE)
-        for line in lines
-        if name in line
-    )
-
-
 def watch_program() -> None:
     """Make this program the rank's last one, unless another Python program has started it."""
     path = os.environ.pop(RECORD_VARIABLE, "")
-    pid = os.getpid()
-    if not path or os.getsid(0) == pid:  # the launcher sees how the rank's first process ends
+    if path and os.getsid(0) != os.getpid():  # the launcher sees how the first process ends
+        try:
+            _begin_record(path, os.path.basename(getattr(sys, "argv", ["python"])[0]))
+        except (OSError, ImportError, AttributeError):
+            return
+
+
+def _begin_record(path: str, name: str) -> None:
+    text = read_shell_text(os.getppid()).replace("\\\n", " ")
+    lines = [" ".join(line.split()) for line in text.splitlines() if name in line]
+    after_name = " ".join(line.partition(name)[2] for line in lines)
+    is_tested = "||" in after_name or any(line.startswith(_TESTS_EXIT_CODE) for line in lines)
+    is_probe = name == "-c" and (is_tested or "&&" in after_name)
+    if is_probe or "|| true" in after_name or "|| :" in after_name:
         return
-    name = os.path.basename(getattr(sys, "argv", ["python"])[0])
+    ctypes = import_module("ctypes")
+    libc = ctypes.CDLL(None)
+    on_exit = libc.on_exit
     # A shell makes its background programs ignore SIGINT. It may kill those on purpose.
     signals = import_module("_signal")
     is_in_background = signals.getsignal(signals.SIGINT) == signals.SIG_IGN
-    try:
-        description = f"{_is_failure_handled(name):d} {name}"
-        while_running = os.fsencode(f"{0 if is_in_background else _KILLED} {description}")
-        with open(path, "wb") as file:
-            file.write(while_running)
-    except OSError:
+    with open(path, "wb") as file:
+        file.write(os.fsencode(f"{is_tested:d} {is_in_background:d} {name}\n"))
+    # Python's exit handlers cannot see the exit code. Those of C get it and one pointer, just as
+    # fputc does.
+    libc.fopen.restype = ctypes.c_void_p
+    stream = libc.fopen(os.fsencode(path), b"ae")
+    if not stream:
         return
-
-    def record(code: int) -> None:
-        try:
-            with open(path, "r+b") as file:
-                # A success must not replace the record of a program that has run beside it.
-                if os.getpid() == pid and (code or file.read() == while_running):
-                    file.truncate(0)
-                    os.pwrite(file.fileno(), os.fsencode(f"{code} {description}"), 0)
-        except OSError:
-            return
-
-    def record_exit() -> None:
-        has_crashed = getattr(sys, "last_value", None) is not None
-        record(1 if has_crashed else getattr(sys.modules.get(_EXIT_MODULE), "exit_code", 0))
+    on_exit(libc.fputc, ctypes.c_void_p(stream))
+    pid = os.getpid()
 
     def record_before(function: str) -> None:
         original = getattr(os, function)
 
         def wrapper(*args: "Any", **options: "Any") -> "Any":
-            record(args[0] if args and isinstance(args[0], int) else 0)
+            if os.getpid() == pid:
+                code = args[0] if args and isinstance(args[0], int) else 0
+                libc.fputc(code, ctypes.c_void_p(stream))
+                libc.fflush(ctypes.c_void_p(stream))
             return original(*args, **options)
 
         setattr(os, function, wrapper)
 
-    def exit_and_record(code: "Any" = None, original: "Any" = sys.exit) -> None:
-        try:
-            recorder = code and import_module(_EXIT_MODULE)
-        except Exception:  # this Python is too old for KeepStep
-            recorder = None
-        if recorder:
-            recorder.exit_and_record(original, code)
-        original(code)
-
-    atexit.register(record_exit)
-    sys.exit = exit_and_record  # type: ignore[assignment]
     for function in ("_exit", "execv", "execve"):  # these skip the exit handlers
         record_before(function)

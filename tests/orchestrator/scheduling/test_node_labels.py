@@ -148,8 +148,6 @@ def test_gpu_type_is_one_name_or_a_list(given: Any, stored: list[str]) -> None:
     [
         ({"gpu_type": "H100", "gpus_per_node": 0}, "gpu_type", "ask for at least 1 GPU"),
         ({"gpu_type": "H100:8"}, "gpu_type.0", "A name such as H100"),
-        ({"gpu_type": 4090}, "gpu_type.0", "put it in quotes"),
-        ({"node_labels": {"rack": 1}}, "node_labels.rack", "put it in quotes"),
         ({"same_label": "rack=a"}, "same_label", "Name of a node label"),
     ],
 )

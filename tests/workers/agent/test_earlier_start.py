@@ -46,6 +46,16 @@ if not os.path.exists("cache"):
     convert(lambda shard: os.makedirs(f"cache/{shard}") or Path(f"cache/{shard}/rows").write_text(ROW))
 rows = "".join(path.read_text() for path in Path("cache").glob("*/rows"))
 """,
+    "beside a tokenizer": """
+def append(shard):
+    with open("data/train.bin", "a") as file:
+        file.write(ROW)
+if not os.path.exists("data/train.bin"):
+    os.mkdir("data")
+    Path("data/tokenizer.model").write_text(ROW)
+    convert(append)
+rows = Path("data/train.bin").read_text()
+""",
     "numbered files": """
 if not os.path.exists("shard-0"):
     convert(lambda shard: Path(f"shard-{shard}").write_text(ROW))
@@ -60,8 +70,8 @@ def test_a_half_written_cache_is_written_again(jobs: Jobs, cache: str) -> None:
     assert jobs.run(BUILDS_A_CACHE + CACHES[cache] + COUNTS_ROWS) is Outcome.SUCCEEDED
     assert int(jobs.download("work/rows")) == SHARDS
     assert jobs.download("work/vocabulary.txt").endswith(b"from start 0")
-    assert jobs.list_files("earlier-start/incomplete")
-    assert "earlier-start/incomplete/" in jobs.events
+    assert jobs.list_files("earlier-start/incomplete-1")
+    assert "earlier-start/incomplete-1/" in jobs.events
 
 
 @pytest.mark.parametrize("storage", ["disk", "s3"])
@@ -71,7 +81,7 @@ def test_a_new_attempt_writes_a_half_written_cache_again(jobs: Jobs, storage: st
     assert jobs.run(script, storage_url=url, max_infrastructure=0) is Outcome.LOST
     assert jobs.run_next_attempt(script, storage_url=url) is Outcome.SUCCEEDED
     assert int(jobs.download("work/rows")) == SHARDS
-    assert jobs.list_files("earlier-start/incomplete") == ["cache"]
+    assert jobs.list_files("earlier-start/incomplete-1") == ["cache"]
 
 
 WRITES_WHAT_MUST_STAY = """
@@ -90,7 +100,26 @@ if generation == 0:
 
 def test_models_logs_markers_and_code_stay(jobs: Jobs) -> None:
     assert jobs.run(WRITES_WHAT_MUST_STAY) is Outcome.SUCCEEDED
-    assert jobs.list_files("earlier-start/incomplete") == []
+    assert jobs.list_files("earlier-start/incomplete-1") == []
+
+
+PREDICTS = """
+os.makedirs("parts", exist_ok=True)
+for part in range(6):
+    if not os.path.exists(f"parts/{part}"):
+        with open(f"parts/{part}", "w") as file:
+            time.sleep(1.5 if part == 2 * generation + 2 else 0.01)
+            if part == 2 * generation + 2:
+                kill()
+            file.write(str(generation))
+"""
+
+
+def test_an_output_loses_only_the_file_that_was_open(jobs: Jobs) -> None:
+    assert jobs.run(PREDICTS, outputs={"parts": "parts"}) is Outcome.SUCCEEDED
+    assert b"".join(jobs.download(f"work/parts/{part}") for part in range(6)) == b"001122"
+    assert jobs.list_files("earlier-start/incomplete-1") == ["parts/2"]
+    assert jobs.list_files("earlier-start/incomplete-2") == ["parts/4"]
 
 
 SECONDS_BY_START = (0.2, 2.0, 0.2, 0.0)

@@ -26,6 +26,8 @@ else:
     [
         "python train.py 'import a_missing_package'; echo done",
         "python train.py 'sys.exit(2)' | tee log",
+        "python train.py 'raise SystemExit(\"no data\")'; echo done",
+        "python train.py '1 / 0'\npython -m this || true",
         "python train.py 'kill()'; echo done",
         "python train.py '1 / 0' || echo failed",
         "python train.py '1 / 0' & wait",
@@ -48,6 +50,8 @@ def test_the_incident_has_the_hidden_traceback(jobs: Jobs) -> None:
         "python train.py '1 / 0'; python train.py pass",
         "python -c 'import a_missing_package' || echo it is optional",
         "python train.py train\npython train.py '1 / 0' || true",
+        "python train.py '1 / 0' || true",
+        "python -c 'import a_missing_package' && export FAST=1; true",
         "python train.py 'os._exit(0)'; true",
         """python train.py 'os.execvp("true", ["true"])'; true""",
         """python train.py 'os.system(sys.executable + " -c 1/0")'; true""",
@@ -115,3 +119,21 @@ def test_a_restart_that_skips_its_unfinished_training_is_incomplete(jobs: Jobs) 
 def test_a_restart_may_skip_its_finished_training(jobs: Jobs) -> None:
     shell = "[ -e done ] || { python train.py; kill -9 $$; }"
     assert jobs.run(SKIPS_FOR_A_FILE, shell=shell) is Outcome.SUCCEEDED, jobs.events
+
+
+EVALUATES_AFTER_ITS_TRAINING = """
+import keepstep
+if not os.path.exists("final.pt"):
+    run = keepstep.start()
+    run.restore(total=0)
+    while run.steps < 10:
+        time.sleep(0.01)
+        run.step()
+    Path("final.pt").touch()
+time.sleep(1.5)
+generation or kill()
+"""
+
+
+def test_a_restart_may_skip_a_training_whose_process_was_killed_later(jobs: Jobs) -> None:
+    assert jobs.run(EVALUATES_AFTER_ITS_TRAINING) is Outcome.SUCCEEDED, jobs.events

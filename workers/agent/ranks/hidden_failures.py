@@ -26,15 +26,16 @@ def find_hidden_failure(shm: Path, rank: RankReport, tail: str) -> ErrorReport |
         if stages.generation == rank.generation and stages.unproven_guess:
             return ErrorReport("AmbiguousStage", stages.unproven_guess, "", "at the script's end")
     with contextlib.suppress(OSError, ValueError):
-        code, is_handled, name = read_rank_file(files.last_program(rank.rank)).split(b" ", 2)
-        # `|| true` excuses a probe, or work after the training. Without steps, it may be the
-        # training itself that has crashed.
-        is_excused = int(is_handled) and (name == b"-c" or rank.step or rank.restored)
-        if int(code) and not is_excused:
-            how = "was killed" if int(code) < 0 else f"failed with code {int(code)}"
+        header, codes = read_rank_file(files.last_program(rank.rank)).split(b"\n", 1)
+        is_tested, is_in_background, name = header.split(b" ", 2)
+        has_failed = any(codes) or not (codes or int(is_in_background))
+        # Without steps, it may be the training that has crashed, whatever the script does next.
+        if has_failed and not (int(is_tested) and (rank.step or rank.restored)):
+            how = f"failed with code {max(codes)}" if codes else "was killed"
             message = (
                 f"the shell script returned 0, but its last Python program {how}: "
-                f"{name.decode(errors='replace')[:100]}. Its error is in the log"
+                f"{name.decode(errors='replace')[:100]}. Its error is in the log. "
+                "If it may fail, put `|| true` after it"
             )
             return ErrorReport("ProgramFailed", message, tail, "below the shell")
     return None

@@ -23,6 +23,8 @@ from workers.policy.model.group import Group
 from workers.policy.model.states import Training
 
 UNSEEN_S = 30.0  # a script that shows no step for this long may never show one
+SHORTEST_EVALUATION_S = 0.5
+LATE_REPORT_S = 5.0
 ADD_CALLS = "To get snapshots, call `run.restore` and `run.step` in the script"
 SNAPSHOTS = ProtectionReport(
     ProtectionLevel.SNAPSHOTS, "KeepStep saves and restores the training state"
@@ -60,15 +62,13 @@ def remember_protection(group: Group, now: float) -> Group:
     return group.with_protection(report=report, has_stepped_down=has_stepped_down)
 
 
-def remember_start(group: Group) -> Group:
+def remember_start(group: Group, now: float) -> Group:
     """Store what the next start must know about this one: its files, and its last training."""
     ranks = group.ranks
-    has_ended = any(rank.phase is RankPhase.DONE or rank.has_left_trainer for rank in ranks)
-    stepped = [rank for rank in ranks if rank.step and not rank.counted]
     # After a stop, the ranks end as if their training had.
-    if isinstance(group.state, Training) and (stepped or has_ended):
-        has_ended |= any(rank.phase is RankPhase.START for rank in stepped)
-        group = group.with_protection(is_mid_training=not has_ended)
+    if isinstance(group.state, Training) and any(rank.step or rank.restored for rank in ranks):
+        is_mid_training = all(_is_inside_loop(rank, now) for rank in ranks if rank.step)
+        group = group.with_protection(is_mid_training=is_mid_training and group.is_stepping)
     began_at = min((rank.started_at for rank in ranks if rank.started_at), default=None)
     if began_at is None:
         return group
@@ -88,6 +88,14 @@ def remember_start(group: Group) -> Group:
     return group.with_protection(
         last_start=start if start.is_preparing or start.is_unprotected else None
     )
+
+
+def _is_inside_loop(rank: RankReport, now: float) -> bool:
+    """Return whether a rank was last seen between two steps. A plain loop never reports its end."""
+    slack_s = SHORTEST_EVALUATION_S if rank.ended_at else LATE_REPORT_S
+    pause_s = (rank.ended_at or now) - (rank.step_at or 0.0) - 3 * (rank.step_seconds or 0.0)
+    has_ended = rank.phase is not RankPhase.STEP or rank.has_left_trainer or rank.error
+    return pause_s < slack_s and not has_ended
 
 
 def decide_protection(group: Group, now: float) -> ProtectionReport | None:

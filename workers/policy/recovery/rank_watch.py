@@ -406,8 +406,10 @@ def _handle_clean_exit(
         if now - ended_at <= FILES_S and not list_lost_agents(observation, now):
             return wait(group, now, "LookingForFiles")
         return handle_failure(group, now, judge_unseen_files(missing, now))
+    # A retry may skip its training for an output that it has inherited.
+    best_step = group.progress.best_step or (spec.first_step if spec.outputs else 0)
     incomplete_verdict = judge_idle_resume(
-        ranks, group.progress.best_step or 0, group.protection.is_mid_training, now
+        ranks, best_step, group.protection.is_mid_training, now
     ) or judge_success(ranks, spec.success.steps, missing, now)
     if incomplete_verdict is not None:
         return handle_failure(group, now, incomplete_verdict)

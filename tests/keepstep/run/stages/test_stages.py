@@ -74,6 +74,13 @@ def test_which_saved_stage_the_first_training_continues(key: StageKey, saved: li
     assert find_saved_stage(key, saved, is_first=True, is_retry=True) == found
 
 
+@pytest.mark.parametrize(("saved_hash", "is_later"), [("masked", True), ("other", False), pytest.param("", True, id="from 0.4")])
+def test_a_command_with_a_timestamp_is_a_later_run(saved_hash: str, is_later: bool) -> None:
+    saved = replace(STAGE_A, timeless_command=saved_hash)
+    assert replace(STAGE_B, timeless_command="masked").is_later_run(saved) is is_later
+    assert not replace(STAGE_B, timeless_command=STAGE_B.command).is_later_run(saved)
+
+
 def test_a_later_training_needs_an_equal_key() -> None:
     assert find_saved_stage(STAGE_B, unfinished(STAGE_A), is_first=False, is_retry=False) is None
 
