@@ -36,7 +36,7 @@ _KEY = re.compile(
     )""",
     re.VERBOSE | re.DOTALL,
 )
-_ENV_FILE = re.compile(r"\.(env|envrc|flaskenv)([._~-].*)?|.+\.env(\.(local|bak|old)|~)?")
+_ENV_FILE = re.compile(r"\.(env|envrc|flaskenv)([._~ (-].*)?|.+\.env(\.(local|bak|old)|~| .+)?")
 _TEMPLATE = re.compile(r"(^|[._-])(example|sample|template|tmpl|tpl)($|[._-])")
 
 

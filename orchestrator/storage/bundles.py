@@ -182,7 +182,8 @@ def _runs_inside(command: object, top: str, paths: Collection[str]) -> bool:
         if word == top or any(file in paths for file in files):
             return False
         # A top folder named .. must stay, so that the archive is refused.
-        if top.strip(".") and any(f"{top}/{file}" in paths for file in files):
+        is_folder = f"cd {word}" in text and any(p.startswith(f"{top}/{word}/") for p in paths)
+        if top.strip(".") and (is_folder or any(f"{top}/{file}" in paths for file in files)):
             return True
     return False
 

@@ -27,8 +27,8 @@ from keepstep.protocol.reasons import EventReason
 from workers.agent.earlier_start import (
     find_results,
     keep_results,
-    move_incomplete_files,
 )
+from workers.agent.incomplete_files import move_incomplete_files
 from workers.agent.node_context import NodeContext
 from workers.agent.ranks.processes import RankProcesses
 from workers.agent.script_resume import CheckpointWatch, ScriptResume

@@ -10,17 +10,19 @@ from keepstep.common.secret_files import is_env_file
 
 SHELL_SUFFIXES = (".sh", ".bash", ".sbatch", ".slurm")
 _SHEBANG = re.compile(rb"(\xef\xbb\xbf)?#! ?/")
+_ASSIGNMENT = re.compile(rb"(\xef\xbb\xbf)?(export )?\w+=|# ")
 
 
 def prepare_program(path: Path) -> bool:
-    """Return whether an unpacked file is a program. If it is a script, give it Unix line ends."""
+    """Return whether an unpacked file is a program. Give shell code Unix line ends."""
     first_line = _read_first_line(path)
-    if not _is_script(path, first_line) or is_env_file(path.name):
-        return first_line.startswith(b"\x7fELF")
+    is_script = _is_script(path, first_line)
+    is_sourced = is_env_file(path.name) or (not path.suffix and _ASSIGNMENT.match(first_line))
     # A script with NUL has binary data in it, as installers do.
-    if first_line.endswith(b"\r\n") and b"\0" not in (text := path.read_bytes()):
+    has_crlf = (is_script or is_sourced) and first_line.endswith(b"\r\n")
+    if has_crlf and b"\0" not in (text := path.read_bytes()):
         path.write_bytes(text.removeprefix(BOM_UTF8).replace(b"\r\n", b"\n"))
-    return True
+    return (is_script and not is_sourced) or first_line.startswith(b"\x7fELF")
 
 
 def explain_line_ends(command: Sequence[str], work: Path) -> str | None:

@@ -241,3 +241,7 @@ def test_curl_and_the_cli_get_the_same_defaults(server: Running, tmp_path: Path,
 def test_the_choice_of_a_framework_reads_no_file_of_the_server(server: Running, tmp_path: Path) -> None:
     (tmp_path / "private.py").write_text("import torch")
     assert post_form(server, f"command: python {tmp_path}/private.py").json()["spec"]["framework"] == "plain"
+
+
+def test_a_command_may_enter_a_folder_inside_the_top_folder() -> None:
+    assert bundles.place_entries(["repo-main/src/t.py"], "cd src && python t.py") == {"repo-main/src/t.py": "src/t.py"}

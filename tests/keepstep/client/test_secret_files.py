@@ -42,7 +42,7 @@ def test_other_files_are_not_taken_for_keys(path: str, content: bytes) -> None:
     assert not is_credential(path, content)
 
 
-@pytest.mark.parametrize("path", [".env", "a/b/.env.local", "prod.env", ".envrc", ".env-prod", ".env~", "Prod.ENV", "examples/.env"])
+@pytest.mark.parametrize("path", [".env", "a/b/.env.local", "prod.env", ".envrc", ".env-a", ".env~", ".env 2", "Prod.ENV", "examples/.env"])
 def test_the_variants_of_an_env_file_are_recognized(path: str) -> None:
     assert is_env_file(path)
 

@@ -56,6 +56,12 @@ if not os.path.exists("data/train.bin"):
     convert(append)
 rows = Path("data/train.bin").read_text()
 """,
+    "shards with the suffix of a model": """
+if not os.path.exists("cache"):
+    os.mkdir("cache")
+    convert(lambda shard: Path(f"cache/shard_{shard}.pt").write_text(ROW))
+rows = "".join(path.read_text() for path in Path("cache").iterdir())
+""",
     "numbered files": """
 if not os.path.exists("shard-0"):
     convert(lambda shard: Path(f"shard-{shard}").write_text(ROW))
@@ -81,7 +87,64 @@ def test_a_new_attempt_writes_a_half_written_cache_again(jobs: Jobs, storage: st
     assert jobs.run(script, storage_url=url, max_infrastructure=0) is Outcome.LOST
     assert jobs.run_next_attempt(script, storage_url=url) is Outcome.SUCCEEDED
     assert int(jobs.download("work/rows")) == SHARDS
-    assert jobs.list_files("earlier-start/incomplete-1") == ["cache"]
+    assert jobs.list_files("earlier-start/incomplete-1/work") == ["cache"]
+
+
+MARKS_ITS_CACHE = """
+if not os.path.exists("{marker}"):
+    os.makedirs("cache", exist_ok=True)
+    Path("cache/rows").write_text(f"from start {{generation}}")
+    time.sleep(0.05)
+    Path("{marker}").touch()
+generation or kill()
+"""
+
+
+@pytest.mark.parametrize(("marker", "start"), [(".prepared", 0), ("stage-one", 1)])
+def test_a_cache_and_its_marker_stay_or_move_together(jobs: Jobs, marker: str, start: int) -> None:
+    assert jobs.run(MARKS_ITS_CACHE.format(marker=marker)) is Outcome.SUCCEEDED
+    assert jobs.download("work/cache/rows").decode() == f"from start {start}"
+
+
+COUNTS_ITS_PREDICTIONS = """
+first = int(Path("{counter}").read_text()) if os.path.exists("{counter}") else 0
+for row in range(first, 20):
+    with open("predictions", "a") as file:
+        file.write(f"prediction {{row}}\\n")
+    Path("{counter}").write_text(str(row + 1))
+    time.sleep(0.02)
+    if row == 12 and generation == 0:
+        kill()
+"""
+
+
+@pytest.mark.parametrize("counter", ["progress", "n"])
+@pytest.mark.parametrize("outputs", [{}, {"predictions": "predictions"}], ids=["undeclared", "declared"])
+def test_a_script_that_counts_its_work_does_each_piece_once(jobs: Jobs, counter: str, outputs: dict[str, str]) -> None:
+    assert jobs.run(COUNTS_ITS_PREDICTIONS.format(counter=counter), outputs=outputs) is Outcome.SUCCEEDED
+    assert jobs.download("work/predictions").decode().splitlines() == [f"prediction {row}" for row in range(20)]
+
+
+KILLS_ITSELF_ONCE = """
+if not os.path.exists("cache"):
+    Path("cache").write_text("x" * 100)
+    time.sleep(0.05)
+    if not os.path.exists("killed"):
+        Path("killed").touch()
+        kill()
+    Path("cache").write_text("x" * 200)
+"""
+
+
+def test_a_script_that_kills_itself_once_comes_to_an_end(jobs: Jobs) -> None:
+    assert jobs.run(KILLS_ITSELF_ONCE) is Outcome.SUCCEEDED
+    assert len(jobs.download("work/cache")) == 200
+
+
+def test_what_came_of_a_deleted_file_of_the_code_stays(jobs: Jobs) -> None:
+    script = 'generation or (Path("corpus").write_text("x" * 100), os.remove("train.sh"), kill())'
+    assert jobs.run(script) is Outcome.SUCCEEDED
+    assert jobs.download("work/corpus")
 
 
 WRITES_WHAT_MUST_STAY = """
@@ -118,14 +181,14 @@ for part in range(6):
 def test_an_output_loses_only_the_file_that_was_open(jobs: Jobs) -> None:
     assert jobs.run(PREDICTS, outputs={"parts": "parts"}) is Outcome.SUCCEEDED
     assert b"".join(jobs.download(f"work/parts/{part}") for part in range(6)) == b"001122"
-    assert jobs.list_files("earlier-start/incomplete-1") == ["parts/2"]
-    assert jobs.list_files("earlier-start/incomplete-2") == ["parts/4"]
+    assert jobs.list_files("earlier-start/incomplete-1/work") == ["parts/2"]
+    assert jobs.list_files("earlier-start/incomplete-2/work") == ["parts/4"]
 
 
 SECONDS_BY_START = (0.2, 2.0, 0.2, 0.0)
 STARTS_OVER = f"""
 time.sleep({SECONDS_BY_START}[generation])
-for name in ("best.pt", "scores", "scratch"):
+for name in ("best.pt", "net.bin", "train.bin", "scores", "scratch"):
     Path(name).write_text(f"start {{generation}}")
 if generation < 3:
     kill()
@@ -136,7 +199,7 @@ if generation < 3:
 def test_the_results_of_the_longest_start_are_kept(jobs: Jobs, storage: str, request: pytest.FixtureRequest) -> None:
     url = f"{request.getfixturevalue('s3_url') if storage == 's3' else jobs.folder}/job"
     assert jobs.run(STARTS_OVER, storage_url=url, outputs={"scores": "scores"}) is Outcome.SUCCEEDED
-    assert jobs.list_files("earlier-start/work") == ["best.pt", "scores"]
+    assert jobs.list_files("earlier-start/work") == ["best.pt", "net.bin", "scores"]
     assert jobs.download("earlier-start/work/best.pt") == b"start 1"
     assert jobs.download("work/best.pt") == b"start 3"
 

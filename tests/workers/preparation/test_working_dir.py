@@ -71,8 +71,10 @@ def test_the_code_is_unpacked_in_the_jobs_folder_with_its_modes(storage: Path, c
 @pytest.mark.parametrize("mode", [0, 0o644])
 def test_a_script_from_windows_runs(storage: Path, tmp_path: Path, command: str, mode: int) -> None:
     files = {
-        "train.sh": "\ufeff#!/bin/bash\r\nset -eo pipefail\r\n. ./settings.sh\r\necho $WORD\r\n",
-        "settings.sh": "WORD=trained\r\n",
+        "train.sh": "\ufeff#!/bin/bash\r\nset -eo pipefail\r\n. ./settings.sh; . ./.env; . ./vars\r\necho $WORD$FIRST$SECOND\r\n",
+        "settings.sh": "WORD=tra\r\n",
+        ".env": "FIRST=in\r\n",
+        "vars": "export SECOND=ed\r\n",
         "train.py": f"#!{sys.executable}\r\nprint('trained')\r\n",
     }
     work = prepare_working_dir(str(storage), "job-x", bundle(tmp_path / "code.zip", files, dict.fromkeys(files, mode)))
@@ -87,7 +89,7 @@ def test_the_line_ends_of_a_script_outside_the_code_are_named(tmp_path: Path) ->
 
 
 def test_data_and_env_files_keep_their_line_ends(storage: Path, tmp_path: Path) -> None:
-    files = {"a.csv": "1\r\n", "a.gff": "#!genome-build 1\r\n", ".envrc": "#!/bin/sh\r\n", "install.sh": "#!/bin/sh\r\n\0\r\n"}
+    files = {"a.csv": "1\r\n", "a.gff": "#!genome-build 1\r\n", "install.sh": "#!/bin/sh\r\n\0\r\n"}
     work = prepare_working_dir(str(storage), "job-x", bundle(tmp_path / "code.zip", files))
     assert {name: (work / name).read_bytes().decode() for name in files} == files
 
