@@ -24,11 +24,12 @@ _parse = lru_cache(maxsize=8)(ast.parse)
 
 
 class StageLoop(NamedTuple):
-    """A ``for`` loop in the script that begins a new stage in each iteration."""
+    """A loop in the script that begins a new stage in each iteration."""
 
     line: int
     variables: list[str]  # the names of its loop variables
     source: str
+    length: int | None = None  # of ``range(n)`` or ``range(len(items))``
 
 
 class CallSurroundings(NamedTuple):
@@ -47,7 +48,7 @@ class CallSurroundings(NamedTuple):
 def read_surroundings(user_frame: UserFrame) -> CallSurroundings:
     """Return the place and the enclosing loops of a call that begins a stage.
 
-    The caller uses them to recognize the same stage after a restart. It lists only the ``for``
+    The caller uses them to recognize the same stage after a restart. It lists only the
     loops that may begin a new stage in each iteration. A loop that counts from ``run.steps`` is
     left out, because it counts the steps of a training, and not stages.
     """
@@ -61,10 +62,22 @@ def read_surroundings(user_frame: UserFrame) -> CallSurroundings:
             loop.iter, user_frame.variables
         ):
             names = [node.id for node in ast.walk(loop.target) if isinstance(node, ast.Name)]
-            loops.append(StageLoop(loop.target.lineno, names, ast.unparse(loop)))
+            length = _read_range_length(loop.iter, user_frame.variables)
+            loops.append(StageLoop(loop.target.lineno, names, ast.unparse(loop), length))
+        elif isinstance(loop, ast.While) and not reads_steps(loop.test, user_frame.variables):
+            loops.append(StageLoop(loop.lineno, [], ast.unparse(loop)))
     is_branch = isinstance(parent, ast.Try) or (isinstance(parent, ast.If) and parent.orelse)
     place = _name_statement(statement, source)
     return CallSurroundings(place, _name_statement(parent, source) if is_branch else place, loops)
+
+
+def _read_range_length(code: ast.expr, variables: Mapping[str, Any]) -> int | None:
+    match code:
+        case ast.Call(ast.Name("range"), [ast.Call(ast.Name("len"), [counted]) | counted]):
+            value = _resolve(counted, variables)
+            length = len(value) if isinstance(value, list | tuple | dict) else value
+            return length if isinstance(length, int) else None
+    return None
 
 
 def _list_calling_comprehensions(statement: ast.AST) -> Iterator[ast.comprehension]:

@@ -104,7 +104,8 @@ def record_uncaught(error: BaseException) -> None:
     with contextlib.suppress(OSError, ValueError), open_status_page(config) as page:
         training = page.training
         is_parent = training.parent_pid == os.getpid() and training.exit_code in (0, KILLED)
-        if is_parent or (config.restore and not training.pid):
+        replaces_shell = training.pid == os.getsid(0) == os.getpid()
+        if is_parent or replaces_shell or (config.restore and not training.pid):
             page.training = training._replace(exit_code=1)
             _report_error(error)
 

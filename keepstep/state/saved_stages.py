@@ -109,8 +109,13 @@ class StageKey:
     job: str = field(default="", compare=False)
     # The command up to its first option. Empty unless it is the job's own command.
     script: str = field(default="", compare=False)
-    # ``command`` without its timestamps. Not in the repr, whose hash names stored records.
-    timeless_command: str = field(default="", compare=False, repr=False)
+    # The hash of the repr names stored records, so it lacks the next two.
+    timeless_command: str = field(default="", compare=False, repr=False)  # without timestamps
+    loop_lengths: str = field(default="", compare=False, repr=False)  # of loops over an index
+
+    def has_shifted(self, saved: StageKey) -> bool:
+        """Whether an index may mean another training now, as in a list of those still to do."""
+        return self.job == saved.job and saved.loop_lengths not in ("", self.loop_lengths)
 
     def is_twin(self, other: StageKey) -> bool:
         """Whether at most their order tells the two stages apart."""
@@ -147,7 +152,7 @@ def find_saved_stage(
     another job comes from a retry, or from ``start_from``.
     """
     for index, stage in reversed(list(enumerate(saved))):  # a stage may have trained again
-        if stage.key == key:
+        if stage.key == key and not key.has_shifted(stage.key):
             return index
     if is_first and len(saved) == 1 and _continues_only_stage(key, saved[0], is_retry):
         return 0
@@ -161,7 +166,7 @@ def _continues_only_stage(key: StageKey, only: StageSummary, is_retry: bool) -> 
         return True
     is_other_iteration = key.loops and only.key.loops and key.loops != only.key.loops
     has_other_name = not key.place and not only.key.place
-    if is_other_iteration or has_other_name or not only.was_first:
+    if is_other_iteration or key.has_shifted(only.key) or has_other_name or not only.was_first:
         return False
     return _is_retry_of_script(key, only.key) or not only.is_finished
 

@@ -30,7 +30,7 @@ def clean_environment(monkeypatch: pytest.MonkeyPatch) -> None:
     for name in list(os.environ):
         if name.startswith("KEEPSTEP_") or name in ("RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE"):
             monkeypatch.delenv(name)
-    monkeypatch.setattr("keepstep.run.stages.caller.read_shell_text", lambda pid: "")  # nor the shell that runs pytest
+    monkeypatch.setattr("keepstep.run.stages.shell_script.read_script", lambda: "")  # nor the shell that runs pytest
 
 
 @pytest.fixture

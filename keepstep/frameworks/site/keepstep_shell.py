@@ -49,7 +49,7 @@ def _begin_record(path: str, name: str) -> None:
     after_name = " ".join(line.partition(name)[2] for line in lines)
     is_tested = "||" in after_name or any(line.startswith(_TESTS_EXIT_CODE) for line in lines)
     is_probe = name == "-c" and (is_tested or "&&" in after_name)
-    if is_probe or "|| true" in after_name or "|| :" in after_name:
+    if is_probe or any(excuse in after_name for excuse in ("|| true", "|| :", "| head")):
         return
     ctypes = import_module("ctypes")
     libc = ctypes.CDLL(None)

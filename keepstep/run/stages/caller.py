@@ -8,16 +8,15 @@ from __future__ import annotations
 
 import contextlib
 import json
+import linecache
 import os
 import re
 import sys
-import time
 from argparse import Namespace
 from collections.abc import Callable
 from dataclasses import dataclass, field, is_dataclass
 from datetime import date
 from enum import Enum
-from functools import partial
 from hashlib import blake2b
 from itertools import takewhile
 from numbers import Number
@@ -25,10 +24,9 @@ from pathlib import Path, PurePath
 from types import SimpleNamespace
 from typing import Any
 
-from keepstep.common.arguments import mask_recent_times, read_arguments
+from keepstep.common.arguments import read_arguments
 from keepstep.common.script_loops import read_surroundings
 from keepstep.common.user_code import find_calls
-from keepstep.frameworks.site.keepstep_shell import read_shell_text
 from keepstep.older_data import stage_keys
 from keepstep.protocol.rank_config import (
     LAUNCH_VARIABLE,
@@ -36,16 +34,16 @@ from keepstep.protocol.rank_config import (
     TORCHRUN_VARIABLE,
     RankConfig,
 )
+from keepstep.run.stages import shell_script
 from keepstep.state.arrays import isinstance_by_name
 from keepstep.state.saved_stages import StageKey
 from keepstep.system.nfs import revalidate
-from keepstep.system.process_tree import read_process_stat
 
 NAME_VARIABLE = "KEEPSTEP_STAGE"
 # Variables that shells or launch tools set on their own.
 _SET_BY_SHELLS = frozenset({"_", "SHLVL", "PWD", "OLDPWD", "TORCHELASTIC_RUN_ID", LAUNCH_VARIABLE})
 _OPTION_OR_NUMBER = re.compile(r"^--|=|^[-+.\de]*\d$")
-_SUBSTITUTION = re.compile(r"\$(?!@)|`")
+_LOOKS_FOR_FILES = re.compile(r"\b(exists|is_?file|is_?dir|glob|listdir)\(|(\[|test) (! )?-[defs] ")
 # Limits for reading a loop's value, which may be a dataset.
 _MAX_DEPTH = 3
 _MAX_ITEMS = 32
@@ -62,11 +60,8 @@ class StageCaller:
     is_computed: bool = False  # a shell makes up its command, so a restart may give it another key
     # The variables, the arguments, the lines of the calls, and the scalar values of the loops.
     origin: tuple[list[str], ...] = ()
-
-    @property
-    def has_unreadable_loops(self) -> bool:
-        """Whether other trainings may get the same key, because it lacks the loops' values."""
-        return bool(self.loops and self.key.place and not self.key.loops)
+    may_recur: bool = False  # a loop may give other trainings the same key
+    may_skip: bool = False  # the script looks for files, perhaps to skip finished trainings
 
     def is_saved_as(self, saved: StageKey) -> bool:
         """Whether that is this stage's key, or a twin's, in the form of release 0.3."""
@@ -84,9 +79,13 @@ def find_caller(hyperparameters: str = "") -> StageCaller:
     places: list[tuple[str, str]] = []
     variables_of_loops = []
     loops = set()
+    loop_lengths = []
+    has_while_loop = False
+    sources = [script := shell_script.read_script()]
     for frame in find_calls(with_trainer_caller=True):
         file_name = os.path.basename(frame.file)
         surroundings = read_surroundings(frame)
+        sources += linecache.getlines(frame.file)
         call_lines.append(f"{file_name}:{frame.line}")
         # Further out, two branches may call one function for two different trainings.
         places.append((file_name, surroundings.place if places else surroundings.branching_place))
@@ -95,6 +94,8 @@ def find_caller(hyperparameters: str = "") -> StageCaller:
             if NAME_VARIABLE not in loop.source:
                 values = frame.local_variables or {}
                 variables_of_loops += [(name, values.get(name)) for name in loop.variables]
+                has_while_loop |= not loop.variables
+                loop_lengths += [] if loop.length is None else [loop.length]
     loop_values = _describe_loop_values(variables_of_loops, _describe_value)
     loops_hash = _hash_unless_empty(loop_values)
     job = os.environ.get("KEEPSTEP_JOB_ID", "")
@@ -108,10 +109,9 @@ def find_caller(hyperparameters: str = "") -> StageCaller:
     ]
     # The job's command leads this process's session. It may be a shell script.
     is_direct = os.getsid(0) == os.getpid()
-    variables = [] if is_direct else _list_added_variables(os.getsid(0))
+    added = [] if is_direct else _list_added_variables(os.getsid(0))
     folder = [] if is_direct else [os.path.basename(os.environ.get("PWD", ""))]
-    words = _remove_own_values([*folder, *variables, *argv], job)
-    shell_text = "" if is_direct else _read_shell_texts()
+    words = _remove_own_values([*folder, *added, *argv], job)
     key = StageKey(
         command=hash_value(words),
         place=hash_value(places),
@@ -119,31 +119,24 @@ def find_caller(hyperparameters: str = "") -> StageCaller:
         hyperparameters=hyperparameters,
         job=job,
         script=hash_value(_words_before_options(argv)) if is_direct else "",
-        timeless_command="" if is_direct else hash_value(_mask_timestamps(words, shell_text)),
+        timeless_command=hash_value(shell_script.mask_timestamps(words, script)) if script else "",
+        loop_lengths=_hash_unless_empty(list(map(str, loop_lengths))),
     )
     scalars = _describe_loop_values(variables_of_loops, _describe_scalar)
     short_values = [value for value in scalars[:4] if len(value) <= 60]
     label = ", ".join(call_lines[-1:] + short_values) or os.path.basename(sys.argv[0])
-    origin = (variables, argv, call_lines, scalars)
-    is_computed = bool(_SUBSTITUTION.search(shell_text))
-    return StageCaller(key, label, frozenset(loops), is_computed, origin)
-
-
-def _read_shell_texts() -> str:
-    """Return the job's shell script, and the one that has started this process."""
-    with contextlib.suppress(OSError):
-        return "\n".join(map(read_shell_text, {os.getsid(0), os.getppid()}))
-    return ""
-
-
-def _mask_timestamps(words: list[str], shell_text: str) -> list[str]:
-    """Mask the dates and times since this rank's start, unless its shell script spells them out."""
-    with contextlib.suppress(OSError):
-        boot_time = time.time() - time.clock_gettime(time.CLOCK_BOOTTIME)
-        since = boot_time + read_process_stat(os.getsid(0)).started_at
-        mask = partial(mask_recent_times, since=since, with_dates=True)
-        return [word if word.rpartition("=")[2] in shell_text else mask(word) for word in words]
-    return words
+    origin = (added, argv, call_lines, scalars)
+    has_unreadable_loop = has_while_loop or bool(loops and not loops_hash)
+    program = os.path.basename(sys.argv[0])
+    return StageCaller(
+        key,
+        label,
+        frozenset(loops),
+        shell_script.computes_words(script),
+        origin,
+        has_unreadable_loop or shell_script.may_repeat_command(script, program),
+        any(map(_LOOKS_FOR_FILES.search, sources)),
+    )
 
 
 def describe_command(job: str) -> list[str]:

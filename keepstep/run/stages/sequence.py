@@ -71,7 +71,7 @@ UNPROVEN = (  # an incident shows 300 characters
 )
 IF_SURE = "If you are sure that it is, `keepstep retry` continues it"
 TRAINS_AGAIN = (
-    "A finished stage may be the training at {label}, but only their order suggests that. "
+    "A saved stage may be the training at {label}, but only their order suggests that. "
     f"So it trains again. {_NAME_IT}"
 )
 AMBIGUOUS = (  # an incident shows 300 characters
@@ -239,10 +239,26 @@ class StageSequence:
             is_first=not self._handover.begun,
             is_retry=bool(restore and restore.is_retry),
         )
-        if found is None or not _is_by_order(caller, saved, found):
+        if found is None:
+            return self._find_earlier_run(self._next_key(caller), saved)
+        if not _is_by_order(caller, saved, found):
             return found
-        # A finished stage repeats no step, so only a later one can prove the order.
-        return None if all(stage.is_finished for stage in saved[found:]) else found
+        # Only the first step of a start is repeated. A finished stage makes none, so a later one
+        # must prove the order. By then, a script that skips may have saved the wrong weights.
+        has_later_proof = not all(stage.is_finished for stage in saved[found:])
+        is_risky = saved[found].is_finished and caller.may_skip
+        return found if has_later_proof and not (is_risky or self._handover.snapshot) else None
+
+    def _find_earlier_run(self, key: StageKey, saved: list[StageSummary]) -> int | None:
+        """Return the only waiting stage that differs from ``key`` in nothing but timestamps."""
+        begun = [StageKey(**fields) for fields in self._handover.begun]
+        found = [
+            index
+            for index, stage in enumerate(saved)
+            if index not in self._resumed and stage.key not in begun and stage.key.job == key.job
+            if stage.key.timeless_command and key.is_later_run(stage.key)
+        ]
+        return found[0] if len(found) == 1 else None
 
     # -- the beginning
 
@@ -289,9 +305,7 @@ class StageSequence:
             earlier=stages[:index],
         )
         key = stage.caller.key
-        stage.must_repeat_step = bool(
-            key.repeat or caller.has_unreadable_loops or caller.is_computed
-        )
+        stage.must_repeat_step = bool(key.repeat or caller.may_recur or caller.is_computed)
         saved = None
         self._check_order(summaries, index)
         if index is None:
@@ -443,7 +457,8 @@ class StageSequence:
             handover.snapshot = snapshots.final or handover.snapshot
             handover.agreed = snapshots.agreed
         has_state = has_trained or stage.saved_steps
-        if outcome is StageOutcome.FINISHED and has_state and self._config.shm and not stage.guess:
+        is_own = stage.is_only_later or not stage.guess
+        if outcome is StageOutcome.FINISHED and has_state and self._config.shm and is_own:
             leave_record(self._config, name_finished_record(stage.caller.key))
             if not stage.is_replayed:
                 handover.trained_to = job_steps
@@ -482,7 +497,7 @@ def _is_by_order(caller: StageCaller, saved: list[StageSummary], index: int) -> 
     """Return whether only its order gives ``caller`` a state that this job has saved."""
     key = saved[index].key
     has_twin = any(other.key != key and other.key.is_twin(key) for other in saved)
-    return key.job == caller.key.job and (has_twin or caller.has_unreadable_loops)
+    return key.job == caller.key.job and (has_twin or caller.may_recur)
 
 
 def _check_part_names(saved: SavedStage, parts: Mapping[str, Any]) -> None:

@@ -533,6 +533,12 @@ CLASSES: tuple[tuple[Callable[[RankReport], bool], FailureClass, FailureCause | 
         None,
         f"; {UNPROTECTED}",
     ),
+    (
+        lambda r: _has_raised_any(r, ["AmbiguousStage"]) or _mentions_any(r, [".AmbiguousStage: "]),
+        FailureClass.USER,
+        FailureCause.AMBIGUOUS_STAGE,
+        "",
+    ),
     (lambda r: _has_raised_any(r, OUT_OF_MEMORY_TYPES), FailureClass.OUT_OF_MEMORY, None, ""),
     (
         lambda r: r.error is not None and _message_has_any(r, OUT_OF_MEMORY_WORDS),

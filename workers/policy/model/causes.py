@@ -12,6 +12,7 @@ class FailureCause(StrEnum):
     SIGNAL = "signal"
     EXCEPTION = "exception"
     ILLEGAL_ACCESS = "illegal_access"  # of a GPU's memory; the script or the GPU may be at fault
+    AMBIGUOUS_STAGE = "ambiguous_stage"
     EXIT_CODE = "exit_code"
     EARLY_EXIT = "early_exit"
     OOM_KILLED = "oom_killed"
@@ -43,6 +44,7 @@ _PUBLISHED: dict[str, FailureCause] = {
     FailureCause.EARLY_EXIT: FailureCause.EXIT_CODE,
     FailureCause.INCOMPLETE: FailureCause.EXIT_CODE,
     FailureCause.ILLEGAL_ACCESS: FailureCause.EXCEPTION,
+    FailureCause.AMBIGUOUS_STAGE: FailureCause.EXCEPTION,
     FailureCause.CANNOT_RESIZE: FailureCause.EXCEPTION,
     FailureCause.SICK_NODE: FailureCause.HARDWARE,
     FailureCause.AGENT_LOST: FailureCause.NODE_LOST,

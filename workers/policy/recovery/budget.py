@@ -52,6 +52,7 @@ USER_REASONS = {FailureCause.INCOMPLETE: Reason.INCOMPLETE}
 # A restart would only repeat these, so they end the job whatever its budgets are.
 FINAL_REASONS = {
     FailureCause.LOW_PROTECTION: Reason.USER_ERROR,
+    FailureCause.AMBIGUOUS_STAGE: Reason.USER_ERROR,
     FailureCause.INTERNAL_ERROR: Reason.INTERNAL_ERROR,
 }
 STALLS: dict[str, str] = {

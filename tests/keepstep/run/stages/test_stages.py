@@ -159,7 +159,8 @@ def test_an_unfinished_stage_that_the_script_leaves_out_is_named_and_kept(shm: P
     assert "Stage 1 had not finished at its step 2" in note_texts(shm, "StateChanged")
 
 
-def test_a_repeated_step_proves_the_order_of_equal_stages(shm: Path) -> None:
+def test_a_repeated_step_proves_the_order_of_equal_stages(shm: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("linecache.getlines", lambda *_: [])  # other tests in this file look for files
     assert run_from_steps(shm, [0, 5], lambda run: train_stages(run, [1, 1])) == [3, 3]
     assert not note_texts(shm, "StateChanged")
 
@@ -186,6 +187,34 @@ def test_a_training_that_gets_the_state_of_a_skipped_one_stops_before_it_saves(s
         except AmbiguousStage as error:
             results.append("KEEPSTEP_STAGE" in str(error))
     assert results == [3, True, 3]
+
+
+def test_an_index_into_a_list_that_has_shrunk_means_another_training(shm: Path) -> None:
+    def script(run: Run) -> list[int]:
+        todo = [10] if run.config.restore else [1, 10]
+        for index in range(len(todo)):
+            total = run.restore(total=np.zeros(1)).total
+            while run.steps < 3:
+                total += todo[index]
+                run.step()
+        return int(total[0])
+
+    assert run_from_steps(shm, [0, 5], script) == 30
+
+
+def test_a_while_loop_does_not_tell_its_trainings_apart(shm: Path) -> None:
+    def script(run: Run) -> list[int]:
+        todo = [10] if run.config.restore else [1]
+        while todo:
+            amount = todo.pop()
+            total = run.restore(total=np.zeros(1)).total
+            while run.steps < 3:
+                total += amount
+                run.step()
+        run.finish()
+        return int(total[0])
+
+    assert run_from_steps(shm, [0, 3], script) == 30
 
 
 def test_a_guess_without_a_step_to_repeat_stops(shm: Path) -> None:
