@@ -10,6 +10,7 @@ from __future__ import annotations
 import ast
 import inspect
 import os
+import re
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from functools import lru_cache
 from itertools import pairwise
@@ -20,6 +21,7 @@ from keepstep.common.user_code import UserFrame
 from keepstep.state.arrays import isinstance_by_name
 
 _RUN_CLASS = "keepstep.run.api.Run"
+_FILE_TESTS = re.compile(r"\b(exists|is_?file|is_?dir|glob|listdir)\(")
 _parse = lru_cache(maxsize=8)(ast.parse)
 
 
@@ -43,6 +45,7 @@ class CallSurroundings(NamedTuple):
     place: str
     branching_place: str
     loops: list[StageLoop]
+    looks_for_files: bool = False  # anywhere in that source
 
 
 def read_surroundings(user_frame: UserFrame) -> CallSurroundings:
@@ -68,7 +71,8 @@ def read_surroundings(user_frame: UserFrame) -> CallSurroundings:
             loops.append(StageLoop(loop.lineno, [], ast.unparse(loop)))
     is_branch = isinstance(parent, ast.Try) or (isinstance(parent, ast.If) and parent.orelse)
     place = _name_statement(statement, source)
-    return CallSurroundings(place, _name_statement(parent, source) if is_branch else place, loops)
+    branching_place = _name_statement(parent, source) if is_branch else place
+    return CallSurroundings(place, branching_place, loops, bool(_FILE_TESTS.search(source)))
 
 
 def _read_range_length(code: ast.expr, variables: Mapping[str, Any]) -> int | None:

@@ -45,6 +45,8 @@ def watch_program() -> None:
 
 def _begin_record(path: str, name: str) -> None:
     text = read_shell_text(os.getppid()).replace("\\\n", " ")
+    for word in getattr(sys, "orig_argv", ()):  # the code after -c may have several lines
+        text = text.replace(word, word.replace("\n", " "))
     lines = [" ".join(line.split()) for line in text.splitlines() if name in line]
     after_name = " ".join(line.partition(name)[2] for line in lines)
     is_tested = "||" in after_name or any(line.startswith(_TESTS_EXIT_CODE) for line in lines)

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import contextlib
 import json
-import linecache
 import os
 import re
 import sys
@@ -43,7 +42,6 @@ NAME_VARIABLE = "KEEPSTEP_STAGE"
 # Variables that shells or launch tools set on their own.
 _SET_BY_SHELLS = frozenset({"_", "SHLVL", "PWD", "OLDPWD", "TORCHELASTIC_RUN_ID", LAUNCH_VARIABLE})
 _OPTION_OR_NUMBER = re.compile(r"^--|=|^[-+.\de]*\d$")
-_LOOKS_FOR_FILES = re.compile(r"\b(exists|is_?file|is_?dir|glob|listdir)\(|(\[|test) (! )?-[defs] ")
 # Limits for reading a loop's value, which may be a dataset.
 _MAX_DEPTH = 3
 _MAX_ITEMS = 32
@@ -81,11 +79,12 @@ def find_caller(hyperparameters: str = "") -> StageCaller:
     loops = set()
     loop_lengths = []
     has_while_loop = False
-    sources = [script := shell_script.read_script()]
+    script = shell_script.read_script()
+    may_skip = shell_script.looks_for_files(script)
     for frame in find_calls(with_trainer_caller=True):
         file_name = os.path.basename(frame.file)
         surroundings = read_surroundings(frame)
-        sources += linecache.getlines(frame.file)
+        may_skip |= surroundings.looks_for_files
         call_lines.append(f"{file_name}:{frame.line}")
         # Further out, two branches may call one function for two different trainings.
         places.append((file_name, surroundings.place if places else surroundings.branching_place))
@@ -135,7 +134,7 @@ def find_caller(hyperparameters: str = "") -> StageCaller:
         shell_script.computes_words(script),
         origin,
         has_unreadable_loop or shell_script.may_repeat_command(script, program),
-        any(map(_LOOKS_FOR_FILES.search, sources)),
+        may_skip,
     )
 
 

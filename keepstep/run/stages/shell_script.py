@@ -29,6 +29,10 @@ def computes_words(script: str) -> bool:
     return bool(re.search(r"\$(?!@)|`", script))
 
 
+def looks_for_files(script: str) -> bool:
+    return bool(re.search(r"(\[|test) (! )?-[defs] ", script))
+
+
 def may_repeat_command(script: str, program: str) -> bool:
     """Return whether the script may start ``program`` twice, with equal arguments and variables."""
     script = script.replace("\\\n", " ")

@@ -53,6 +53,7 @@ def test_the_incident_has_the_hidden_traceback(jobs: Jobs) -> None:
         "python train.py '1 / 0' || true",
         "python -c 'import a_missing_package' && export FAST=1; true",
         "python train.py 'while True: print(1)' | head -1",
+        "python -c '\nwhile True: print(1)' | head -1",
         "python train.py 'os._exit(0)'; true",
         """python train.py 'os.execvp("true", ["true"])'; true""",
         """python train.py 'os.system(sys.executable + " -c 1/0")'; true""",

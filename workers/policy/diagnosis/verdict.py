@@ -577,6 +577,7 @@ CLASSES: tuple[tuple[Callable[[RankReport], bool], FailureClass, FailureCause | 
         None,
         f". {KERAS_3_FIT}",
     ),
+    (lambda r: _has_raised_any(r, ["ProgramFailed"]), FailureClass.USER, None, ""),
     (is_secondary_failure, FailureClass.UNKNOWN, None, ""),
     (
         lambda r: r.error is not None and _mentions_any(r, CHILD_KILLED),

@@ -2,6 +2,7 @@
 
 import json
 import random
+import re
 import shutil
 from argparse import Namespace
 from collections.abc import Callable
@@ -160,7 +161,7 @@ def test_an_unfinished_stage_that_the_script_leaves_out_is_named_and_kept(shm: P
 
 
 def test_a_repeated_step_proves_the_order_of_equal_stages(shm: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("linecache.getlines", lambda *_: [])  # other tests in this file look for files
+    monkeypatch.setattr("keepstep.common.script_loops._FILE_TESTS", re.compile("^$"))  # other tests in this file look for files
     assert run_from_steps(shm, [0, 5], lambda run: train_stages(run, [1, 1])) == [3, 3]
     assert not note_texts(shm, "StateChanged")
 
