@@ -20,7 +20,7 @@ _MONTHS = "Jan|Feb|Mar|Apr|May|Jun|Jul|Aug|Sep|Oct|Nov|Dec"
 _DATE = r"20\d\d[-_/]?[01]\d[-_/]?[0-3]\d"
 _CLOCK = r"[-_T ]+\d\d(?:[-_:]?\d\d){1,2}"
 _DATE_OR_TIME = re.compile(rf"(?<![\d.])({_DATE}(?:{_CLOCK})?|[12]\d{{9}})(?:\.\d+)?(?!\d)")
-# A date alone is no match, because it often names the data.
+# This does not match a date alone, because it often names the data.
 _TIME_OR_ID = re.compile(
     rf"""[0-9a-f]{{8}}-[0-9a-f-]{{27}} | \S*/tmp\.\w+
     | (?<![\d.])(?: {_DATE}{_CLOCK} | [12]\d{{9}} | \d\d(?:[-_:]\d\d){{2,}} | \d\d:\d\d )(?!\d)

@@ -202,7 +202,7 @@ class NodeSetup:
         from workers.preparation.inputs import find_input_change
 
         for job_input in self._context.spec.inputs:
-            with contextlib.suppress(Exception):  # an outage of storage is no change
+            with contextlib.suppress(Exception):  # don't report an outage as a change
                 if change := find_input_change(self._preparation, job_input):
                     self._context.notes.add_once(0, *change)
 

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 MAX_JOBS = 10_000
 DEFAULT_PARALLEL = 8
 FIELDS = ("parameters", "count", "seed", "max_parallel", "metric")
-# Higher is better for scikit-learn's neg_log_loss, and a loss scale is no loss.
+# Higher is better for scikit-learn's neg_log_loss. A loss scale does not measure quality.
 _LOSS = re.compile(r"(?!.*(?<![a-z])(neg|negative|scale)(?![a-z])).*(?<![a-z])loss(?![a-z])")
 
 Choices = tuple[str, ...] | range

@@ -1,4 +1,4 @@
-"""Exit code 0 is no success if a shell has hidden a crash, or if a resumed loop has ended too early."""
+"""A job fails despite exit code 0 if a shell has hidden a crash, or if a resumed loop has ended too early."""
 
 import pytest
 
