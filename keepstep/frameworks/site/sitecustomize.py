@@ -19,6 +19,8 @@ CALLBACKS_VARIABLE = "KEEPSTEP_CALLBACKS"  # "0": no trainer gets KeepStep's cal
 FOLDER_VARIABLE = "KEEPSTEP_SITE"
 JOB_VARIABLE = "KEEPSTEP_JOB_ID"
 PYTHON_VARIABLE = "KEEPSTEP_PYTHON"  # the job's own interpreter
+# Only `keepstep launch` sets this. It names the folder for the record of what the script reads.
+READS_VARIABLE = "KEEPSTEP_READS"
 SEED_VARIABLE = "KEEPSTEP_SEED"
 # The packages that a rank needs. Each variable has the ABI tag of the job's own interpreter, a
 # colon, and the folder in which that finds the package.
@@ -247,9 +249,14 @@ class _KeepStepFinder:
     job's shell script has activated. The packages work only in the same version of Python.
     """
 
+    def __init__(self, *names: str) -> None:
+        self.names = names
+
     def find_spec(
         self, name: str, path: object = None, target: object = None
     ) -> "ModuleSpec | None":
+        if name not in self.names:
+            return None
         tag, _, parent = os.environ.get(PACKAGE_VARIABLES.get(name, ""), "").partition(":")
         if tag == _ABI_TAG:
             return PathFinder.find_spec(name, [parent])
@@ -275,7 +282,9 @@ def _report_crash() -> None:
 
 
 if __name__ == "sitecustomize":
-    sys.meta_path.append(_KeepStepFinder())
+    sys.meta_path.append(_KeepStepFinder("keepstep", *PACKAGE_VARIABLES))
+    if READS_VARIABLE in os.environ:  # the user's Python may have another version of KeepStep
+        sys.meta_path.insert(0, _KeepStepFinder("keepstep"))
     import_module("keepstep_shell").watch_program()
     install_hooks()
     sys.path[:] = [entry for entry in sys.path if entry != FOLDER]
