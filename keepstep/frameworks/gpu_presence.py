@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from keepstep.frameworks.registry import BASES, base_framework
+from keepstep.protocol.rank_config import IN_PLACE_VARIABLE
 from keepstep.system.accelerators.error_texts import NODE_LACKS_GPUS, GpuFault
 from keepstep.system.accelerators.vendors import VENDORS, VISIBILITY, GpuVendor, find_fault
 
@@ -99,7 +100,8 @@ def require_gpus(
         raise GpusMissing(f"{problem}. {mismatch}")
     # The node is fine, so it is only an error if the framework that trains sees no GPU at all. A
     # framework may leave some GPUs out, or only load data for another one.
-    if seen or not _trains_with(framework):
+    # `keepstep launch` gives a script the machine's GPUs without knowing whether it wants them.
+    if seen or IN_PLACE_VARIABLE in os.environ or not _trains_with(framework):
         return
     remedy = _WRONG_BUILD.format(framework=framework) if _ask_drivers() else _NO_DRIVER
     if overridden:

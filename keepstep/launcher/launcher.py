@@ -99,7 +99,7 @@ class ForkedChild:
     """The task of a forked process. ``serve`` returns it in the child only."""
 
     task: StartRank | StandbyTask | OpenStore
-    fd: int  # rank: log pipe; standby: socket for its order; store: pipe for its port
+    fds: list[int]  # rank: its output; standby: socket for its order; store: pipe for its port
 
 
 @dataclass
@@ -176,7 +176,7 @@ class Launcher:
         """Carry out an order of the agent. Only in a newly forked child, return its task."""
         match order:
             case StartRank():
-                return self.fork_rank(order, fds[0])
+                return self.fork_rank(order, fds)
             case OpenStore():
                 return self.fork_store(order)
             case Terminate(spared):
@@ -191,13 +191,14 @@ class Launcher:
                 self.report(Killed(generation, self.end_all(keep_stores_after=generation)))
         return None
 
-    def fork_rank(self, order: StartRank, log: int) -> ForkedChild | None:
+    def fork_rank(self, order: StartRank, pipes: list[int]) -> ForkedChild | None:
         """Start a rank from a standby, or fork one now, which takes tens of milliseconds."""
-        pid = self.activate_standby(order, log) or os.fork()
+        pid = self.activate_standby(order, pipes) or os.fork()
         if pid == 0:
             self.close_standby_sockets()
-            return ForkedChild(order, log)
-        os.close(log)
+            return ForkedChild(order, pipes)
+        for pipe in pipes:
+            os.close(pipe)
         self.ranks[pid] = order.rank
         self.report(Forked(order.rank, order.generation, pid))
         return None
@@ -216,11 +217,11 @@ class Launcher:
             if pid == 0:
                 parent_end.close()
                 self.close_standby_sockets()
-                return ForkedChild(StandbyTask(self.ranks), child_end.detach())
+                return ForkedChild(StandbyTask(self.ranks), [child_end.detach()])
         self.standbys[pid] = parent_end
         return None
 
-    def activate_standby(self, order: StartRank, log: int) -> int | None:
+    def activate_standby(self, order: StartRank, pipes: list[int]) -> int | None:
         """Send the order to a standby. Returns its pid; None if there is no standby."""
         while self.standbys:
             pid, standby_socket = self.standbys.popitem()
@@ -231,7 +232,7 @@ class Launcher:
                 continue
             # Sending fails if the standby was killed but not reaped yet.
             with standby_socket, contextlib.suppress(BrokenPipeError, ConnectionResetError):
-                socket.send_fds(standby_socket, [encode_message(order)], [log])
+                socket.send_fds(standby_socket, [encode_message(order)], pipes)
                 return pid
         return None
 
@@ -251,7 +252,7 @@ class Launcher:
         if pid == 0:
             os.close(parent_end)
             self.close_standby_sockets()
-            return ForkedChild(order, child_end)
+            return ForkedChild(order, [child_end])
         os.close(child_end)
         self.stores[pid] = order.generation
         with os.fdopen(parent_end, "rb") as port_pipe:  # takes a few ms until the store listens
@@ -564,16 +565,16 @@ def _run_child(child: ForkedChild, config: LauncherConfig, cold: str | None) -> 
     """Carry out a forked child's task. ``cold``: why ranks need a new interpreter, or None."""
     match child.task:
         case StandbyTask(ranks):
-            received = wait_for_order(child.fd, Path(config.shm), ranks)
+            received = wait_for_order(child.fds[0], Path(config.shm), ranks)
             # The launcher no longer needs this standby.
             if received is None:
                 os._exit(0)
-            order, log_fd = received
-            sys.exit(run_rank(config, order, log_fd, cold=bool(cold)))
+            order, pipes = received
+            sys.exit(run_rank(config, order, pipes, cold=bool(cold)))
         case StartRank():
-            sys.exit(run_rank(config, child.task, child.fd, cold=bool(cold)))
+            sys.exit(run_rank(config, child.task, child.fds, cold=bool(cold)))
         case OpenStore():
             from keepstep.launcher.store_gate import serve_store
 
             os.setsid()
-            serve_store(child.task, Path(config.shm), child.fd)
+            serve_store(child.task, Path(config.shm), child.fds[0])

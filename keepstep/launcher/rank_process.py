@@ -64,7 +64,7 @@ _REMEDIES = {
 }
 
 
-def run_rank(config: LauncherConfig, order: StartRank, log: int, cold: bool) -> int:
+def run_rank(config: LauncherConfig, order: StartRank, pipes: list[int], cold: bool) -> int:
     """Run the command in ``config`` with the environment in ``order``.
 
     Returns its exit code, unless the command replaces this process.
@@ -77,7 +77,7 @@ def run_rank(config: LauncherConfig, order: StartRank, log: int, cold: bool) -> 
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
     # Ray blocks SIGINT in its workers, and the launcher inherits that.
     signal.pthread_sigmask(signal.SIG_SETMASK, ())
-    _redirect_output(log)
+    _redirect_output(pipes)
     os.environ.update(order.env)
     cold = cold or order.cold
     files = NodeFiles(Path(config.shm))
@@ -215,15 +215,15 @@ def reset_signals() -> None:
     signal.signal(signal.SIGINT, signal.default_int_handler)
 
 
-def _redirect_output(log: int) -> None:
-    """Write stdout and stderr to the log pipe.
+def _redirect_output(pipes: list[int]) -> None:
+    """Write stdout to the first pipe, and stderr to the last.
 
     ``sys.stdout`` and ``sys.stderr`` keep working, because the descriptors stay the same.
     """
-    os.dup2(log, 1)
-    os.dup2(log, 2)
-    if log > 2:
-        os.close(log)
+    os.dup2(pipes[0], 1)
+    os.dup2(pipes[-1], 2)
+    for pipe in pipes:
+        os.close(pipe)
 
 
 def _raise_oom_score() -> None:
@@ -324,10 +324,10 @@ def _list_private_mappings() -> list[tuple[int, int]]:
 
 def wait_for_order(
     socket_fd: int, shm: Path, ranks: Mapping[int, int]
-) -> tuple[StartRank, int] | None:
+) -> tuple[StartRank, list[int]] | None:
     """Wait until the launcher orders this standby to become a rank. Prefault its pages meanwhile.
 
-    Return the order and the descriptor of the log pipe, or None if the launcher no longer needs
+    Return the order and the pipes for its output, or None if the launcher no longer needs
     this standby. ``ranks`` maps the pid of each running rank to its number.
     """
     pid, rank = next(iter(ranks.items()))  # any running rank shows which pages a rank needs
@@ -336,8 +336,8 @@ def wait_for_order(
         # Each running rank has a standby, and the free memory must be enough for all of them.
         if has_no_order_yet and _has_free_memory(standbys=len(ranks)):
             prefault_pages(pid)
-        data, fds, _, _ = socket.recv_fds(link, MESSAGE_BYTES, 1)
-    return (decode_message(data, StartRank), fds[0]) if data else None
+        data, fds, _, _ = socket.recv_fds(link, MESSAGE_BYTES, 2)
+    return (decode_message(data, StartRank), fds) if data else None
 
 
 def _await_first_step(link: socket.socket, status_page: Path) -> bool:

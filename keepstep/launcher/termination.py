@@ -182,7 +182,8 @@ def read_process(pid: int) -> ProcessTreeEntry | None:
         command,
         forked,
         background,
-        input_pipe,
+        # Ranks inherit our stdin, which is no part of a pipeline of theirs.
+        None if input_pipe == _pipe_name(os.getpid(), 0) else input_pipe,
         frozenset(filter(None, output_pipes)),
     )
 

@@ -44,7 +44,7 @@ class LauncherOrder(ProtocolMessage):
 
 @dataclass(frozen=True)
 class StartRank(LauncherOrder):
-    """Start a rank. Comes with the rank's log pipe.
+    """Start a rank. Comes with one pipe for its output, or with one each for stdout and stderr.
 
     ``secret`` and ``doubtful`` name the variables whose values are masked in errors.
     """

@@ -44,7 +44,7 @@ class Jobs:
         if shell:
             changes["command"] = ("bash", "train.sh")
         spec = local_spec(self.folder / "job", bundle_url=str(bundle), **changes)
-        self.spec = replace(spec, restart=replace(spec.restart, resume=resume))
+        self.spec = replace(spec, restart=replace(spec.restart, resume=resume), bundle_url=None if spec.in_place else spec.bundle_url)
         asyncio.run(self._run(interrupt))
         if spec.storage_url.startswith("s3:"):
             shutil.rmtree(job_home(spec.storage_url, spec.job_id), ignore_errors=True)

@@ -25,6 +25,7 @@ from workers.policy.checkpoint_schedule import storage_backoff_s
 from workers.storage.folders import StorageFull, Untrusted, local_path, open_folder
 from workers.storage.records import NotMounted, has_owner
 from workers.system.background import BoundedExecutor
+from workers.system.caller import Caller
 from workers.system.disks import describe_full_disks
 
 NOTED_LAUNCHES = 10  # each status repeats the notes of this many launches
@@ -44,6 +45,7 @@ class NodeContext:
         tmp: Path,
         home: Path,
         notify_change: Callable[[], None],
+        caller: Caller | None = None,
     ) -> None:
         self.spec = spec  # with the nodes that are active now
         self.index = index
@@ -52,6 +54,7 @@ class NodeContext:
         self.shm_files = NodeFiles(shm)
         self.tmp = tmp
         self.home = home  # the job's own folder, as this node sees it
+        self.caller = caller  # only for a job that runs in place
         self.notify_change = notify_change  # call it when the coordinator must learn news at once
         self.storage = StorageMonitor(spec, index, notify_change)
         self.mask = SecretMask(())  # hides the job's secrets in texts; it knows none yet

@@ -4,7 +4,7 @@ import asyncio
 import functools
 import os
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from keepstep.protocol.reasons import EventReason
 from workers.agent.compiled_kernels import CompiledKernels
@@ -29,6 +29,7 @@ from workers.metrics.recorder import MetricRecorder
 from workers.preparation.context import PreparationContext
 from workers.preparation.working_dir import job_home
 from workers.replication.peer_port import PeerServer
+from workers.system.caller import fetch_caller
 from workers.system.network import (
     STATE_INTERFACE,
     find_interface,
@@ -210,4 +211,8 @@ def _make_context(
     """Return what all parts of the agent share, including the node's folders, named by ``mark``."""
     tmp = temporary_folder(mark)
     home = job_home(spec.storage_url, spec.job_id)
-    return NodeContext(spec, index, mark, user_folder(SHM) / mark, tmp, home, notify_change)
+    caller = fetch_caller() if spec.in_place else None
+    # Only under this name does the launcher know itself, even behind a shim such as pyenv's.
+    if caller and spec.command[0] == caller.python:
+        spec = replace(spec, command=("python", *spec.command[1:]))
+    return NodeContext(spec, index, mark, user_folder(SHM) / mark, tmp, home, notify_change, caller)

@@ -150,6 +150,11 @@ class Success:
 
 
 @dataclass(frozen=True)
+class InPlace:
+    restarts: int = 0
+
+
+@dataclass(frozen=True)
 class UnixUser:
     """Who a job runs as.
 
@@ -186,6 +191,7 @@ class GroupSpec:
     outputs: dict[str, str] = field(default_factory=dict)  # name -> path in the working directory
     trial: TrialConfig | None = None
     rehearse: bool = False
+    in_place: InPlace | None = None  # see ``workers.system.caller``
     first_generation: int = 0  # generations are numbered across all attempts of a job
     # Failures of earlier attempts, which count towards budgets.
     prior_failures: tuple[Failure, ...] = ()

@@ -81,7 +81,7 @@ class Timesheet:
         return sum(self.settled.values()) + self.pending_s
 
 
-SCHEMA = 12
+SCHEMA = 13
 
 # The server holds each field of a report to its type. ``sanitizing`` has the limits of those that
 # declare none.

@@ -8,6 +8,8 @@ rank and generation.
 - If QUEUE_BYTES of a rank's output wait for slow storage, the rank waits too. If storage accepts
   nothing for STALL_S seconds, we skip output instead and mark the gap.
 - The last lines are available without storage.
+- Under `keepstep launch`, a third thread shows the raw output on the caller's streams. If
+  QUEUE_BYTES wait for those, the rank waits too.
 """
 
 import contextlib
@@ -15,12 +17,15 @@ import errno
 import fcntl
 import os
 import select
+import termios
 import threading
 import time
+import tty
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
+from queue import Queue
 
 from keepstep.common.secrets import SecretMask, StreamMasker
 from workers.logs.object_store import RemoteLogParts, RemoteLogs
@@ -45,21 +50,23 @@ def log_name(attempt: int, generation: int, rank: int) -> str:
 class _RankStream:
     """One rank's output on its way from pipe to log.
 
-    ``lock`` guards the pipe and the queue. ``parts`` belongs to the writing thread.
+    ``lock`` guards the pipes and the queue. ``parts`` belongs to the writing thread.
     """
 
     rank: int
-    fd: int
     path: Path
     parts: LogParts | RemoteLogParts
     masker: StreamMasker
     last_words: FatalLineBuffer | None
+    # The read ends of its pipes, each with the stream that shows it.
+    pipes: dict[int, int | None] = field(default_factory=dict)
     lock: threading.Lock = field(default_factory=threading.Lock)
     tail: bytearray = field(default_factory=bytearray)  # the last output, for reports
     # Each entry has some output, the bytes skipped before it, and its time in Unix nanoseconds.
     queue: deque[tuple[bytes, int, int]] = field(default_factory=deque)
     queued_bytes: int = 0  # bytes queued or being written
     skipped_bytes: int = 0  # bytes skipped since the newest entry of the queue
+    unshown_bytes: int = 0
     read_bytes: int = 0  # bytes in total
     is_open: bool = True
     problem_reported: bool = False
@@ -90,28 +97,50 @@ class LogPump:
         # The monotonic time at which the current write began; None between writes.
         self._writing_since: float | None = None
         self._work_available = threading.Event()
+        self._unshown = Queue[tuple[_RankStream, int, bytes]]()
         self._epoll = select.epoll()
-        for run in (self._read_pipes, self._write_logs):
+        for run in (self._read_pipes, self._write_logs, self._show_output):
             threading.Thread(target=run, name=f"log{run.__name__}", daemon=True).start()
 
-    def open(self, rank: int, path: Path, last_words: FatalLineBuffer | None = None) -> int:
+    def open(
+        self,
+        rank: int,
+        path: Path,
+        last_words: FatalLineBuffer | None = None,
+        shown_on: int | None = None,
+    ) -> int:
         """Start a rank's log at ``path``, and end its previous one.
 
-        ``last_words`` also gets the output, and keeps the lines that show fatal errors. Returns the
-        write end of the pipe for the rank; the caller must close it after the fork.
+        ``last_words`` also gets the output, and keeps the lines that show fatal errors. Returns its
+        first pipe, as ``add_pipe`` does.
         """
         self.close(rank)
-        read_end, write_end = os.pipe2(os.O_CLOEXEC)
-        os.set_blocking(read_end, False)
-        with contextlib.suppress(OSError):  # a larger pipe needs fewer wake-ups
-            fcntl.fcntl(read_end, fcntl.F_SETPIPE_SZ, PIPE_BYTES)
         stream = _RankStream(
-            rank, read_end, path, self._open_parts(path), StreamMasker(self._mask), last_words
+            rank, path, self._open_parts(path), StreamMasker(self._mask), last_words
         )
         self._enqueue(stream, b"")  # creates the file even if the rank prints nothing
         self._streams[rank] = stream
-        self._by_fd[read_end] = stream
         self._notify_writer(stream)
+        return self.add_pipe(rank, shown_on)
+
+    def add_pipe(self, rank: int, shown_on: int | None) -> int:
+        """Return the write end of a new pipe into a rank's log. Close it after the fork.
+
+        The descriptor ``shown_on`` gets a copy of the output. If it is a terminal, so is the pipe.
+        """
+        if shown_on is not None and os.isatty(shown_on):
+            read_end, write_end = os.openpty()
+            tty.setraw(write_end)
+            termios.tcsetwinsize(write_end, termios.tcgetwinsize(shown_on))
+        else:
+            read_end, write_end = os.pipe2(os.O_CLOEXEC)
+        os.set_blocking(read_end, False)
+        with contextlib.suppress(OSError):  # a larger pipe needs fewer wake-ups
+            fcntl.fcntl(read_end, fcntl.F_SETPIPE_SZ, PIPE_BYTES)
+        stream = self._streams[rank]
+        with stream.lock:
+            stream.pipes[read_end] = shown_on
+        self._by_fd[read_end] = stream
         self._epoll.register(read_end, select.EPOLLIN)
         return write_end
 
@@ -145,15 +174,20 @@ class LogPump:
         self.closed_bytes += stream.read_bytes
         self._notify_writer(stream)
 
+    @property
+    def is_showing(self) -> bool:
+        """Whether some output has yet to reach the stream that shows it."""
+        return self._unshown.unfinished_tasks > 0
+
     def settle(self, seconds: float) -> bool:
-        """Wait until all output is stored or skipped.
+        """Wait until all output is shown, and stored or skipped.
 
         Returns False if that takes longer than ``seconds``.
         """
         deadline = time.monotonic() + seconds
         # Also wait for ended streams. They stay in ``_unstored_streams`` until the writing thread
         # gets to close their files.
-        while any(
+        while self.is_showing or any(
             stream.queued_bytes or stream.queue or not stream.is_open
             for stream in list(self._unstored_streams)
         ):
@@ -185,20 +219,34 @@ class LogPump:
             moved_bytes = 0
             while stream.is_open and moved_bytes < limit:
                 is_queue_full = stream.queued_bytes >= queue_capacity
-                if is_queue_full and not self._is_storage_stalled():
+                is_storage_slow = is_queue_full and not self._is_storage_stalled()
+                if is_storage_slow or stream.unshown_bytes >= queue_capacity:
                     return False
-                try:
-                    data = os.read(stream.fd, CHUNK)
-                except BlockingIOError:
-                    break
-                if not data:
-                    self._end_stream(stream)
-                    break
+                data = b"".join([self._read_chunk(stream, pipe) for pipe in list(stream.pipes)])
                 moved_bytes += len(data)
                 stream.read_bytes += len(data)
+                if not data:
+                    break
                 self._record_output(stream, stream.masker.feed(data), is_queue_full)
+            if not stream.pipes:
+                self._end_stream(stream)
         self._notify_writer(stream)
         return True
+
+    def _read_chunk(self, stream: _RankStream, pipe: int) -> bytes:
+        """Return what a pipe has now, and queue it to be shown. Close the pipe at its end."""
+        try:
+            data = os.read(pipe, CHUNK)
+        except BlockingIOError:
+            return b""
+        except OSError:  # that is how a terminal ends
+            data = b""
+        if not data:
+            self._close_pipe(stream, pipe)
+        elif (shown_on := stream.pipes[pipe]) is not None:
+            stream.unshown_bytes += len(data)
+            self._unshown.put((stream, shown_on, data))
+        return data
 
     def _record_output(self, stream: _RankStream, data: bytes, is_queue_full: bool) -> None:
         """Remember the end of the masked output, and queue it. With a full queue, skip it."""
@@ -224,7 +272,7 @@ class LogPump:
         stream.queued_bytes += len(data)
 
     def _end_stream(self, stream: _RankStream) -> None:
-        """Queue the bytes that the secret masker still holds back, and close the pipe.
+        """Queue the bytes that the secret masker still holds back, and close the pipes.
 
         The caller must hold the stream's lock.
         """
@@ -234,14 +282,35 @@ class LogPump:
             # Each entry carries the number of bytes skipped before it. So an empty one marks a gap
             # at the very end of the log.
             self._enqueue(stream, b"")
-            with contextlib.suppress(OSError):
-                self._epoll.unregister(stream.fd)
-            self._by_fd.pop(stream.fd, None)
-            os.close(stream.fd)
+            for pipe in list(stream.pipes):
+                self._close_pipe(stream, pipe)
+
+    def _close_pipe(self, stream: _RankStream, pipe: int) -> None:
+        with contextlib.suppress(OSError):
+            self._epoll.unregister(pipe)
+        del self._by_fd[pipe], stream.pipes[pipe]
+        os.close(pipe)
 
     def _notify_writer(self, stream: _RankStream) -> None:
         self._unstored_streams.add(stream)
         self._work_available.set()
+
+    # showing thread
+
+    def _show_output(self) -> None:
+        while True:
+            stream, shown_on, data = self._unshown.get()
+            rest = memoryview(data)
+            while rest:
+                try:
+                    rest = rest[os.write(shown_on, rest) :]
+                except BlockingIOError:  # any program that shares the stream may set O_NONBLOCK
+                    time.sleep(FULL_QUEUE_PAUSE_S)
+                except OSError:  # its reader has gone
+                    break
+            with stream.lock:
+                stream.unshown_bytes -= len(data)
+            self._unshown.task_done()
 
     # writing thread
 

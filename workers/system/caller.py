@@ -13,9 +13,8 @@ from pathlib import Path
 
 from workers.system.background import start_thread
 
-CALLER_SOCKET = (
-    "KEEPSTEP_CALLER"  # its path, in the environment of a node that `launch` has started
-)
+# Its path, in the environment of a node that `launch` has started.
+CALLER_SOCKET = "KEEPSTEP_CALLER"
 
 
 @dataclass(frozen=True)
@@ -27,6 +26,13 @@ class Caller:
     variables: dict[str, str]
     shown_ranks: list[int] | None = None  # the local ranks whose output is shown; None: all
     streams: tuple[int, ...] = (0, 1, 2)  # descriptors of stdin, stdout and stderr
+
+    def list_outputs(self, local_rank: int) -> tuple[int, ...]:
+        """Return where a rank's stdout and stderr are shown. One stream keeps their order."""
+        if self.shown_ranks is not None and local_rank not in self.shown_ranks:
+            return ()
+        _, stdout, stderr = self.streams
+        return (stdout,) if os.path.sameopenfile(stdout, stderr) else (stdout, stderr)
 
 
 def serve_caller(path: Path, caller: Caller) -> None:

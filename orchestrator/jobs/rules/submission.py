@@ -411,6 +411,8 @@ def find_script(spec: JobSpec) -> str | None:
 
     None if only the node can tell.
     """
+    if spec.in_place:
+        return None
     # Look through a leading launcher such as torchrun, at what each rank runs.
     command = rank_command(spec.framework, spec.command)
     program = find_python_program(command)

@@ -36,6 +36,7 @@ from orchestrator.jobs.spec.sections import (
     After,
     CheckpointSettings,
     Hidden,
+    InPlace,
     MaxParallel,
     Resources,
     Restart,
@@ -241,6 +242,9 @@ class JobSpec(SpecSection):
     trial: Hidden[Trial | None] = Field(
         default=None,
         description="{steps, ...}: run only the first steps, for a study; null: run the whole job.",
+    )
+    in_place: Hidden[InPlace | None] = Field(
+        default=None, description="{restarts}: set by `keepstep launch`; null: an ordinary job."
     )
     after: tuple[After, ...] = Field(
         default=(),
@@ -519,6 +523,17 @@ class JobSpec(SpecSection):
             add_arguments(self.command, resume.args)  # only to check that it can
         except ValueError as error:
             raise make_spec_error(str(error), "restart.resume.args") from None
+        return self
+
+    @model_validator(mode="after")
+    def _in_place_brings_nothing(self) -> JobSpec:
+        for name in ("bundle", "runtime", "inputs", "outputs"):
+            if self.in_place and getattr(self, name):
+                raise make_spec_error(
+                    "does not work with `keepstep launch`, which uses your own folder and Python; "
+                    "remove it",
+                    name,
+                )
         return self
 
     @model_validator(mode="after")

@@ -566,6 +566,14 @@ class Trial(SpecSection):
     )
 
 
+class InPlace(SpecSection):
+    """Runs a job in the folder and the environment of each node's ``keepstep launch``."""
+
+    restarts: int = Field(
+        default=0, ge=0, description="How often a script without protection may start over."
+    )
+
+
 class After(SpecSection):
     """A job that must end first."""
 

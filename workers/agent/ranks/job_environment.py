@@ -12,6 +12,7 @@ from keepstep.system.accelerators.vendors import configures_interface, confine_v
 from workers.agent.node_context import NodeContext
 from workers.agent.ranks.rank_environment import (
     expand_for_rank,
+    in_place_environment,
     launcher_environment,
     node_environment,
     rank_environment,
@@ -61,18 +62,23 @@ class JobEnvironment:
         self._node_variables = runtime.variables_inside(without_job) | {"PWD": str(cwd)}
         self.job_variables = VariableExpansion(self._context.spec.env, self._node_variables).values
         variables = self._build_launcher_variables(self.job_variables, runtime, cwd)
-        return variables | trust_repository(cwd, variables)
+        return variables if self._context.caller else variables | trust_repository(cwd, variables)
 
     def _build_launcher_variables(
         self, job_variables: dict[str, str], runtime: PreparedRuntime, cwd: Path
     ) -> dict[str, str]:
         """Return a launcher's whole environment, with ``job_variables`` as the job's ``env``."""
         context = self._context
+        base = context.caller.variables if context.caller else os.environ
         # If an nccl.conf names the network interface, our NCCL_SOCKET_IFNAME must not override it.
         nccl_file_sets_interface = configures_interface(
-            {**os.environ, **job_variables}, cwd, in_container=bool(runtime.prefix)
+            {**base, **job_variables}, cwd, in_container=bool(runtime.prefix)
         )
         spec = replace(context.spec, env=job_variables)
+        if context.caller:
+            return in_place_environment(
+                os.environ, base, spec, context.mark, self._interface, nccl_file_sets_interface
+            )
         return launcher_environment(
             os.environ,
             spec,
@@ -83,9 +89,7 @@ class JobEnvironment:
             nccl_file_sets_interface,
         )
 
-    def prepare_rank(
-        self, rank: int, order: LaunchOrder, cwd: Path, staged: str | None
-    ) -> StartRank:
+    def prepare_rank(self, rank: int, order: LaunchOrder, staged: str | None) -> StartRank:
         """Record a rank's variables, and return the message that starts it with them.
 
         They are the ones that it gets in addition to the launcher's. ``staged`` names the
@@ -94,7 +98,7 @@ class JobEnvironment:
         spec = replace(self._context.spec, env=self.job_variables)
         position, local_rank = divmod(rank, spec.resources.processes_per_node)
         shm = str(self._context.shm)
-        saved = str(saved_folder(cwd))
+        saved = str(saved_folder(self._context.home / "work"))
         env = dict(self.secrets.values)
         env |= rank_environment(spec, position, local_rank, order, shm, saved, staged)
         # The job's ``env`` may refer to secrets or to the rank's variables, which the launcher

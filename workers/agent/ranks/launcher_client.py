@@ -78,7 +78,13 @@ class LauncherLink:
     def is_open(self) -> bool:
         return self._socket is not None
 
-    def start(self, runtime: PreparedRuntime, config: LauncherConfig, env: dict[str, str]) -> None:
+    def start(
+        self,
+        runtime: PreparedRuntime,
+        config: LauncherConfig,
+        env: dict[str, str],
+        stdin: int = subprocess.DEVNULL,
+    ) -> None:
         """Start the launcher in ``config.cwd``. Raises OSError."""
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         # With SEQPACKET, a whole message must fit into the send buffer.
@@ -97,7 +103,7 @@ class LauncherLink:
                 # not their ancestor.
                 env=env | {AGENT_MARK: str(os.getpid())},
                 cwd=config.cwd,
-                stdin=subprocess.DEVNULL,
+                stdin=stdin,
                 stdout=log,
                 stderr=log,
                 start_new_session=True,
@@ -358,7 +364,9 @@ class LauncherClient:
             gpus_per_node=spec.resources.gpus_per_node,
         )
         variables = self._environment.prepare_launcher(runtime, cwd)
-        self._link.start(runtime, config, variables)
+        caller = self._context.caller
+        stdin = caller.streams[0] if caller else subprocess.DEVNULL
+        self._link.start(runtime, config, variables, stdin)
         self.runtime = runtime
         self.cwd = cwd
         self.variables = variables
@@ -394,11 +402,11 @@ class LauncherClient:
         """Record that a launch begins. Even one that fails halfway needs ``kill_ranks``."""
         self._expects_ranks = True
 
-    def start_rank(self, start: messages.StartRank, log_fd: int) -> None:
+    def start_rank(self, start: messages.StartRank, pipes: tuple[int, ...]) -> None:
         """Ask for a rank's process. Raises ConnectionError if the launcher has exited."""
         if start.cold:
             self._starts_ranks_cold = True
-        self._link.send(start, (log_fd,))
+        self._link.send(start, pipes)
 
     def terminate_ranks(self, spared: list[int]) -> None:
         with contextlib.suppress(ConnectionError):  # the launcher has exited, and its ranks with it

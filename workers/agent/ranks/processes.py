@@ -140,12 +140,15 @@ class RankProcesses:
         folders = self._list_written_folders()
         self._ranks[number] = WatchedRank(report, order, window, context.shm, folders, last_words)
         log_file = context.home / log_name(context.spec.attempt, order.generation, number)
-        log_fd = self._log_pump.open(number, log_file, last_words)
-        start = self._environment.prepare_rank(number, order, self._launcher.cwd, staged)
+        shown_on = context.caller.list_outputs(report.local_rank) if context.caller else ()
+        pipes = [self._log_pump.open(number, log_file, last_words, *shown_on[:1])]
+        pipes += [self._log_pump.add_pipe(number, stream) for stream in shown_on[1:]]
+        start = self._environment.prepare_rank(number, order, staged)
         try:
-            self._launcher.start_rank(start, log_fd)
+            self._launcher.start_rank(start, tuple(pipes))
         finally:
-            os.close(log_fd)  # the launcher gets its own copy of the pipe
+            for pipe in pipes:
+                os.close(pipe)  # the launcher gets its own copy
 
     def _make_first_report(self, number: int, generation: int) -> RankReport:
         """Return the report of a rank that is being launched, and has no process yet."""
@@ -177,7 +180,13 @@ class RankProcesses:
         cwd = self._launcher.cwd
         checkpoints = local_path(self._context.spec.storage_url)
         temporary = self._environment.job_variables.get("TMPDIR") or self._context.tmp
-        folders = (cwd, saved_folder(cwd), checkpoints, temporary, self._context.shm)
+        folders = (
+            cwd,
+            saved_folder(self._context.home / "work"),
+            checkpoints,
+            temporary,
+            self._context.shm,
+        )
         return [str(folder) for folder in folders if folder is not None]
 
     async def stop(self, generation: int) -> list[int]:

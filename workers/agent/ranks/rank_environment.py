@@ -11,6 +11,7 @@ from keepstep.frameworks.gpu_presence import encode_gpu_assignment
 from keepstep.frameworks.registry import FRAMEWORKS, find_strategy
 from keepstep.frameworks.site.sitecustomize import SEED_VARIABLE
 from keepstep.protocol.rank_config import (
+    IN_PLACE_VARIABLE,
     RECORDS_VARIABLE,
     TORCHRUN_VARIABLE,
     RankConfig,
@@ -45,6 +46,9 @@ _RANK_ONLY = frozenset(
         *(name for row in FRAMEWORKS.values() for name in row.reserved),
     }
 )
+_POSITION = ("RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE", "NODE_RANK")
+# A pod may have some of these, with values that describe the pod.
+_SET_FOR_EACH_RANK = _RANK_ONLY | {*_POSITION, CLUSTER_MARK}
 
 
 def node_environment(
@@ -97,21 +101,43 @@ def launcher_environment(
         max(1, int(spec.resources.cpus_per_node) // spec.resources.processes_per_node)
     )
     env["TMPDIR"] = tmp  # we remove what killed processes leave there
+    # Show only the job's GPUs, and record that assignment in a variable for the ranks. Then add the
+    # job's own ``env``, which may choose only among these GPUs.
+    env.update(assigned_gpus(spec.resources.gpus_per_node, base))
+    env.update(encode_gpu_assignment(spec.resources.gpus_per_node, env))
+    env.update(confine_variables(spec.env, spec.resources.gpus_per_node, base))
+    return _add_job_variables(env, spec, mark, interface, nccl_file)
+
+
+def in_place_environment(
+    base: Mapping[str, str],
+    given: Mapping[str, str],
+    spec: GroupSpec,
+    mark: str,
+    interface: str | None,
+    nccl_file: bool = False,
+) -> dict[str, str]:
+    """Like ``launcher_environment``, but keep the variables ``given`` to `keepstep launch`."""
+    defaults = node_environment({name: base[name] for name in base.keys() & {CLUSTER_MARK}})
+    env = {name: value for name, value in defaults.items() if name not in ("PATH", *NUMBERING)}
+    if spec.resources.processes_per_node > 1:  # as under torchrun
+        env["OMP_NUM_THREADS"] = "1"
+    env |= {name: value for name, value in given.items() if name not in _SET_FOR_EACH_RANK}
+    env |= spec.env | {IN_PLACE_VARIABLE: "1"}
+    env |= encode_gpu_assignment(spec.resources.gpus_per_node, env)
+    return _add_job_variables(env, spec, mark, interface, nccl_file)
+
+
+def _add_job_variables(
+    env: dict[str, str], spec: GroupSpec, mark: str, interface: str | None, nccl_file: bool
+) -> dict[str, str]:
     # By default, gloo uses the address of the host name, which other hosts may not reach.
     if interface is not None:
         env.setdefault("GLOO_SOCKET_IFNAME", interface)
     if interface is not None and not nccl_file:
         # "=": this interface only, not all with that prefix.
         env.setdefault("NCCL_SOCKET_IFNAME", f"={interface}")
-    # Show only the job's GPUs, and record that assignment in a variable for the ranks. Then add the
-    # job's own ``env``, which may choose only among these GPUs.
-    env.update(assigned_gpus(spec.resources.gpus_per_node, base))
-    env.update(encode_gpu_assignment(spec.resources.gpus_per_node, env))
-    env.update(confine_variables(spec.env, spec.resources.gpus_per_node, base))
-    env[MARK] = mark
-    env["KEEPSTEP_JOB_ID"] = spec.job_id
-    env["KEEPSTEP_ATTEMPT"] = str(spec.attempt)
-    return env
+    return env | {MARK: mark, "KEEPSTEP_JOB_ID": spec.job_id, "KEEPSTEP_ATTEMPT": str(spec.attempt)}
 
 
 def _add_to_path(path: str, folder: str) -> str:
@@ -152,10 +178,7 @@ def rank_environment(
     # An object store gets no copy of the cache, so there the records stay with the saved files.
     if local_path(spec.storage_url):
         env[RECORDS_VARIABLE] = env["KEEPSTEP_CACHE_DIR"]
-    torchrun = {
-        name: env[f"KEEPSTEP_{name}"]
-        for name in ("RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE", "NODE_RANK")
-    }
+    torchrun = {name: env[f"KEEPSTEP_{name}"] for name in _POSITION}
     torchrun |= _torchrun_variables(spec, position, rank, order)
     # A launch tool inside the job's command reads torchrun's variables from this JSON.
     env[TORCHRUN_VARIABLE] = json.dumps(torchrun)
@@ -289,7 +312,9 @@ def _torchrun_variables(
         "MASTER_ADDR": order.master_address,
         "MASTER_PORT": str(order.master_port),
         "TORCHELASTIC_RESTART_COUNT": str(order.generation),
-        "TORCHELASTIC_MAX_RESTARTS": str(spec.restart.max_infrastructure),
+        "TORCHELASTIC_MAX_RESTARTS": str(
+            spec.in_place.restarts if spec.in_place else spec.restart.max_infrastructure
+        ),
         "TORCHELASTIC_RUN_ID": spec.job_id,
     }
     if order.agent_store:  # without such a store, this variable makes ranks wait forever
@@ -300,9 +325,10 @@ def _torchrun_variables(
 def _accelerate_variables(spec: GroupSpec) -> dict[str, str]:
     """Return the variable that makes accelerate and the Trainer train together on CPUs.
 
-    Without it, each rank would train alone. Jobs with GPUs need none.
+    Without it, each rank would train alone. Jobs with GPUs need none, and one that runs in place
+    must behave as under torchrun.
     """
-    if spec.resources.gpus_per_node:
+    if spec.resources.gpus_per_node or spec.in_place:
         return {}
     # ACCELERATE_USE_CPU=true turns DeepSpeed off. So the default is "false" for a job that asks for
     # DeepSpeed on CPUs.

@@ -12,6 +12,7 @@ from orchestrator.jobs.spec.sections import SpecSection
 from workers.contract.group_spec import (
     CheckpointPolicy,
     GroupSpec,
+    InPlace,
     InputSpec,
     Resources,
     RestartPolicy,
@@ -100,6 +101,7 @@ def build_group_spec(job: Job, attempt: Attempt, layout: StorageLayout) -> Group
         outputs=dict(spec.outputs),
         trial=_build_trial(spec, first_step),
         rehearse=spec.rehearse,
+        in_place=None if spec.in_place is None else _convert_section(InPlace, spec.in_place),
         revision=job.scheduling.revision,
         first_generation=attempt.first_generation,
         # The ``prior_`` fields hand on what earlier attempts have learned.
