@@ -25,7 +25,7 @@ from typing import IO, Any
 
 from keepstep.client.errors import BadInput
 from keepstep.client.submission.git_commit import build_git_files
-from keepstep.client.submission.ignore_rules import IgnoreRules
+from keepstep.client.submission.ignore_rules import NEVER_UPLOADED, IgnoreRules
 from keepstep.client.submission.parent_folders import find_used_above
 from keepstep.common.formatting import format_mib
 from keepstep.common.secret_files import MAX_KEY_BYTES, USE_SECRETS, is_credential, is_env_file
@@ -34,7 +34,7 @@ from keepstep.common.validation import MAX_ENTRIES, MAX_NAME, MAX_PACKED, MAX_UN
 # This is an environment variable, because whoever made a link can also edit the files beside it.
 LINK_TARGETS = "KEEPSTEP_LINK_TARGETS"
 # These are never created as empty folders on the nodes. Python creates __pycache__ by itself.
-NEVER_CREATED_FOLDERS = (".git", "__pycache__")
+NEVER_CREATED_FOLDERS = (*NEVER_UPLOADED, "__pycache__")
 KEEPSTEP_FOLDER = "keepstep/"  # an empty folder of that name would hide KeepStep's own package
 # An ignored folder with more subfolders or entries is made without its subfolders.
 MAX_IGNORED_SUBFOLDERS = 100
@@ -125,7 +125,7 @@ def survey_folder(root: Path) -> FolderSurvey:
             and not name.startswith(KEEPSTEP_FOLDER)
             and _can_be_packed(name)
         ):
-            # Create each folder on the nodes, unless it is .git or __pycache__, or would hide the
+            # Create each folder on the nodes, unless it is one like .git, or would hide the
             # package keepstep. An ignored one stays without files, but scripts can write into it.
             folders.add(name)
             if rule is not None:

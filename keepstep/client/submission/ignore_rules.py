@@ -21,7 +21,9 @@ from unicodedata import normalize
 import pathspec
 
 from keepstep.client.errors import BadInput
+from keepstep.client.run_folders import RUNS_FOLDER
 
+NEVER_UPLOADED = (".git", RUNS_FOLDER)
 IGNORED_BY_GIT = "ignored by git"
 # Git sets these for its hooks. They would make it answer for another folder.
 REPOSITORY_VARIABLES = ("GIT_DIR", "GIT_WORK_TREE", "GIT_INDEX_FILE", "GIT_COMMON_DIR")
@@ -60,7 +62,7 @@ class IgnoreRules:
         ``folder_rule`` is this method's result for the path's folder.
         """
         path = self._root / name
-        if path.name == ".git":
+        if path.name in NEVER_UPLOADED:
             return "never uploaded"
         own_rule = self._match(".keepstepignore", name)
         if own_rule and not own_rule.pattern.startswith("!"):
@@ -86,7 +88,7 @@ class IgnoreRules:
                 if "**" in globs:  # it stands for any number of folders
                     globs = globs[: globs.index("**")] + ["*"] * (len(parts) + 1)
                 if len(globs) > len(parts) and all(map(fnmatchcase, parts, globs)):
-                    return path.name != ".git"
+                    return path.name not in NEVER_UPLOADED
         return False
 
     def _find_git_rule(self, name: str) -> str | None:

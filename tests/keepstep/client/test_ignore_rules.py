@@ -132,3 +132,10 @@ def test_a_repository_cannot_make_git_run_a_program(repository: Path) -> None:
     git(repository, "config", "core.fsmonitor", "touch ran")
     survey_folder(repository)
     assert not (repository / "ran").exists()
+
+
+def test_the_runs_of_launch_are_never_uploaded(project: Path) -> None:
+    create(project, "train.py", ".keepstep/train/launches/1/token", "other/.keepstep/train/launches/1/token")
+    (project / ".keepstepignore").write_text("!.keepstep/**\n!**/token\n")
+    assert uploaded(project) == ["train.py"]
+    assert survey_folder(project).folders == ("other/",)
