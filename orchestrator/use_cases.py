@@ -95,6 +95,7 @@ class UseCases(ScopedService):
     ]
     targets: TargetService
     status: StatusService
+    is_read_only: bool = False  # it serves a run that is not live, so no job will change
 
     @property
     def queries(self) -> JobQueries:

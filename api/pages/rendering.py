@@ -174,19 +174,23 @@ def render_page(
 ) -> HTMLResponse:
     """Render ``template``.
 
-    Besides ``values`` it sees ``request``, ``now``, ``polled``, ``csrf``, ``user`` and ``may``.
+    Besides ``values`` it sees ``request``, ``now``, ``polled``, ``read_only``, ``csrf``, ``user``
+    and ``may``.
     """
     common = {
         "request": request,
         "now": request.app.state.control.clock.now(),
         "polled": is_poll(request),
+        "read_only": request.app.state.control.services.is_read_only,
         "csrf": credentials.get_csrf_value(request.scope),
     }
     principal = request.scope.get(auth.PRINCIPAL)
     # The server's own token has no ``token`` record, and pages show no user name for it.
     common["user"] = principal.user if principal and principal.token else ""
     common["may"] = lambda permission, project=None: (
-        principal is not None and principal.may(Permission[permission], project)
+        principal is not None
+        and principal.may(Permission[permission], project)
+        and (permission == "VIEW" or not common["read_only"])
     )
     html = TEMPLATES.get_template(template).render(common | values)
     # A lone surrogate in a value cannot be encoded as UTF-8, and must not fail the page.

@@ -21,6 +21,7 @@ from urllib.parse import quote
 from keepstep.client.errors import ApiError, BadInput, ServerDown, StillRunning
 from keepstep.client.execs import ExecHandle
 from keepstep.client.resources import PAGE, AccountClient, NodeClient, TargetClient
+from keepstep.client.run_servers import find_live_server
 from keepstep.client.submission.sweeps import RankedJob, is_loss, read_score, sort_by_score
 from keepstep.client.transport import StreamEvent
 from keepstep.system.output_paths import choose_output_file
@@ -57,7 +58,8 @@ class Client(NodeClient, AccountClient, TargetClient):
 
     ``Client()`` takes the server that KEEPSTEP_SERVER and KEEPSTEP_TOKEN name, else the one that
     runs on this machine. ``Client("http://host:8765", token="...")`` names one. ``state_dir``: the
-    state folder of a server on this machine.
+    state folder of a server on this machine, or a run of `keepstep launch` such as
+    ``".keepstep/NAME"``.
 
     ``job`` is an id or a name. If several jobs share the name, it means the newest active one, or
     else the newest. Methods return dictionaries, which ``keepstep.schemas`` describes. Every method
@@ -102,8 +104,16 @@ class Client(NodeClient, AccountClient, TargetClient):
         ``idempotency_key``: if you have submitted the same job with this key before, you get that
         job back, whatever its state.
         """
+        self._require_no_run()
         key = idempotency_key or uuid.uuid4().hex
         return cast("Job", self._post_job("/jobs", _read_job(job), key))
+
+    def _require_no_run(self) -> None:
+        if self._run is not None:
+            raise BadInput(
+                f"{self._run.path.name} is a run, and only `keepstep launch` starts its jobs; "
+                "launch it again, or use the state folder of a server"
+            )
 
     def submit_sweep(self, job: Mapping[str, Any] | Path | str | LoadedJobSpec) -> Sequence[Job]:
         """Submit a job for each set of values in the spec's ``sweep``, and return them in order.
@@ -114,6 +124,7 @@ class Client(NodeClient, AccountClient, TargetClient):
         """
         from keepstep.client.submission import sweeps
 
+        self._require_no_run()
         loaded = _read_job(job)
         sweeps.expand_sweep(loaded.spec)  # refuse a bad sweep before the upload
         code = self.upload_code(loaded.upload) if loaded.upload else {}
@@ -196,6 +207,7 @@ class Client(NodeClient, AccountClient, TargetClient):
         outputs. ``command``: the new command. ``working_dir``: a folder with changed code. Raises
         BadInput.
         """
+        self._require_no_run()
         changed = dict(changes or {})
         if working_dir is not None and changed.get("bundle") is not None:
             raise BadInput("give either working_dir or bundle, not both", field="working_dir")
@@ -435,7 +447,7 @@ class Client(NodeClient, AccountClient, TargetClient):
 
         ``timeout``: seconds; None waits for ever. ``on_change`` is called with the job at first and
         whenever its state has changed. A suspended job has not ended. Raises StillRunning, a
-        TimeoutError.
+        TimeoutError, and BadInput if the job's `keepstep launch` was interrupted.
         """
         deadline = None if timeout is None else time.monotonic() + timeout
         current = self._as_job(job)
@@ -447,6 +459,7 @@ class Client(NodeClient, AccountClient, TargetClient):
             previous_state = current["state"]
             if previous_state in FINAL:
                 return current
+            self._require_progress(current)
             left_s = pause_s if deadline is None else deadline - time.monotonic()
             if timeout is not None and left_s <= 0:
                 raise StillRunning(current, timeout)
@@ -456,6 +469,10 @@ class Client(NodeClient, AccountClient, TargetClient):
                 pause_s = POLL_S
             except ServerDown as error:
                 pause_s = error.after_s
+
+    def _require_progress(self, job: Job) -> None:
+        if self.is_read_only:
+            raise BadInput(f"{job['id']} is not running: {job['message']}")
 
     def cancel(self, job: str, grace_s: float | None = None, force: bool = False) -> Job:
         """Request cancellation and return the job.
@@ -494,7 +511,10 @@ class Client(NodeClient, AccountClient, TargetClient):
 
         It cannot be undone.
         """
-        self._server.delete(_job_path(job_id))
+        if self._run is not None and find_live_server(self._run) is None:
+            self._run.delete_job(job_id)
+        else:
+            self._server.delete(_job_path(job_id))
 
     def drill(self, job: str, fault: str, rank: int = 0) -> Drill:
         """Inject a real fault into a running job, to see it recover.
@@ -529,6 +549,7 @@ class Client(NodeClient, AccountClient, TargetClient):
             try:
                 if job["state"] in FINAL:
                     return self.list(labels=labels, project=project)
+                self._require_progress(job)
                 if on_change and reported != (job["id"], job["state"]):
                     on_change(job)
                 reported = job["id"], job["state"]

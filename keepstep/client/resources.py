@@ -11,6 +11,7 @@ from typing_extensions import Self
 
 from keepstep.client.discovery import ServerAddress, find_server
 from keepstep.client.errors import ApiError, BadInput
+from keepstep.client.run_servers import EndedRunServer, find_live_server, find_named_run
 from keepstep.client.transport import HttpTransport
 
 if TYPE_CHECKING:
@@ -53,6 +54,8 @@ class BaseClient:
         self._reason = reason
         self._connected_to: ServerAddress | None = None
         self._transport: HttpTransport | None = None
+        self._run = find_named_run(state_dir, address)
+        self._ended_run: EndedRunServer | None = None
 
     def __enter__(self) -> Self:
         return self
@@ -62,6 +65,10 @@ class BaseClient:
 
     def close(self) -> None:
         """Close the connection. Another call opens a new one."""
+        self._ended_run = None  # this ends its process
+        self._disconnect()
+
+    def _disconnect(self) -> None:
         if self._transport is not None:
             self._transport.close()
             self._transport = None
@@ -77,12 +84,27 @@ class BaseClient:
 
         Each call looks the server up again, because after a restart it may listen at another port.
         """
-        server = find_server(*self._lookup_arguments)
+        server = self._find_server()
         if self._transport is None or server != self._connected_to:
-            self.close()
+            self._disconnect()
             self._transport = HttpTransport(*server, reason=self._reason)
             self._connected_to = server
         return self._transport
+
+    def _find_server(self) -> ServerAddress:
+        if self._run is None:
+            return find_server(*self._lookup_arguments)
+        if server := find_live_server(self._run):
+            self._ended_run = None
+            return server
+        if self._ended_run is None or self._ended_run.launches != self._run.list_launches():
+            self._ended_run = EndedRunServer(self._run)
+        return self._ended_run.address
+
+    @property
+    def is_read_only(self) -> bool:
+        """Whether the last call went to a run of `keepstep launch` that is not running."""
+        return self._ended_run is not None
 
 
 def resource_path(kind: str, name: str) -> str:

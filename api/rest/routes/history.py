@@ -159,7 +159,7 @@ async def stream_job_events(use_cases: UseCases, job_id: str, since: int) -> Asy
             sent_at = time.monotonic()
             yield new_events
         # The job has ended, and all its events are sent.
-        elif job.state.final:
+        elif job.state.final or use_cases.is_read_only:
             end = {
                 "id": job.id,
                 "state": job.state,

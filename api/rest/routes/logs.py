@@ -114,7 +114,9 @@ async def get_logs(
         return GuardedStreamResponse(await log_stream.prefetch_first_chunk(chunks), media_type=TEXT)
     _require_rank_and_generation(job, rank, generation)
     story = JobStory(use_cases, job, generation)
-    selection = log_stream.LogSelection(rank, generation, tail, follow)
+    selection = log_stream.LogSelection(
+        rank, generation, tail, follow and not use_cases.is_read_only
+    )
     store = await threads.storage_lane(job.spec.checkpoint.storage).run_with_timeout(
         use_cases.logs_of, job
     )

@@ -6,6 +6,7 @@ import html
 import os
 import re
 import sys
+import threading
 import webbrowser
 from contextlib import closing, suppress
 from itertools import islice
@@ -18,7 +19,8 @@ from platformdirs import user_cache_path
 from keepstep.cli import show
 from keepstep.cli.commands.options import AsJson, ReasonOption, StateDir, connect, read_secret
 from keepstep.client import discovery
-from keepstep.client.errors import BadInput
+from keepstep.client.errors import BadInput, ServerDown
+from keepstep.client.run_servers import find_runs
 from keepstep.client.transport import HttpTransport
 
 if TYPE_CHECKING:
@@ -348,18 +350,33 @@ def open_pages(
     """Open the web pages in your browser, and sign in.
 
     Also prints the link, which works once within 5 minutes. With --json, no browser starts.
+
+    Without JOB and without a server, it opens the newest run of `keepstep launch` in this folder.
+    For a run that is not running, it serves the pages until you press Ctrl-C.
     """
-    client = connect(state_dir)
+    try:
+        client = connect(state_dir, job=job)
+    except ServerDown:
+        runs = [run for run in find_runs(state_dir) if run.list_launches()]
+        if job or not runs:
+            raise
+        newest = max(runs, key=lambda run: run.list_launches()[-1].stat().st_mtime)
+        client = connect(newest.path)
     link = client.login_link("/jobs" if job is None else f"/jobs/{client.get(job)['id']}")
     if as_json:
         show.print_json({"url": link})
-        return
-    show.print_remark("This link signs you in. It works once, within 5 minutes:")
-    print(link, flush=True)
+    else:
+        show.print_remark("This link signs you in. It works once, within 5 minutes:")
+        print(link)
+    sys.stdout.flush()
     has_desktop = sys.platform != "linux" or any(os.environ.get(name) for name in DESKTOP_VARIABLES)
-    if browser and has_desktop:
+    if browser and has_desktop and not as_json:
         with suppress(OSError):  # the printed link still works
             _start_browser(link)
+    if client.is_read_only:
+        with suppress(KeyboardInterrupt):
+            show.print_remark("This command serves the pages. To stop, press Ctrl-C.")
+            threading.Event().wait()
 
 
 def _start_browser(link: str) -> None:

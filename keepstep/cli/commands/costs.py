@@ -75,7 +75,7 @@ def usage(
                 "--group-by, --from, --to, --limit and --csv work only for all jobs; "
                 "leave them out, or leave out JOB"
             )
-        with connect(state_dir) as client:
+        with connect(state_dir, job=job) as client:
             ledger = client.ledger(job)
         if as_json:
             show.print_json(ledger)

@@ -35,7 +35,7 @@ def files(
     outputs/ has the stored outputs, work/ is the working directory, and saved/ is
     KEEPSTEP_CHECKPOINT_DIR. earlier-start/ has what KeepStep has set aside before a restart.
     """
-    items = connect(state_dir).files(job, path.rstrip("/"))
+    items = connect(state_dir, job=job).files(job, path.rstrip("/"))
     if as_json:
         show.print_json_items(items)
     else:
@@ -70,7 +70,7 @@ def download(
     from rich import progress
     from rich.console import Console
 
-    client = connect(state_dir)
+    client = connect(state_dir, job=job)
     job = client.get(job)["id"]
     folder = output or Path(job)
     columns = (
@@ -164,11 +164,11 @@ def checkpoints(
             "--part, --format, --stage and --rank work only with "
             "`keepstep job checkpoints export JOB`"
         )
-    client = connect(state_dir)
     if len(words) == 1:
-        _print_checkpoints(client, words[0], as_json)
+        _print_checkpoints(connect(state_dir, job=words[0]), words[0], as_json)
         return
     verb, job, step = _parse_arguments(words)
+    client = connect(state_dir, job=job)
     if verb == "download":
         _download(client, job, step, output, as_json)
         return
@@ -293,7 +293,7 @@ def _export(
     if not is_job and (source.endswith(".tar") or os.path.isfile(os.path.join(source, MANIFEST))):
         result = export_file(Path(source), output, ExportOptions(part, format, stage, rank))
     else:
-        client = connect(state_dir)
+        client = connect(state_dir, job=source)
         step = parse_step(source, words[1]) if len(words) > 1 else None
         result = client.export_checkpoint(
             source, output, step, part=part, format=format, stage=stage, rank=rank

@@ -10,6 +10,7 @@ import re
 import shlex
 import sys
 from collections.abc import Sequence
+from contextlib import nullcontext, suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, cast
@@ -32,9 +33,12 @@ from keepstep.cli.commands.options import (
     connect,
     parse_max_cost,
 )
+from keepstep.cli.commands.runs import INTERRUPTED, matches_filters, print_run_table
 from keepstep.cli.follow import follow_logs
 from keepstep.client.client import FINAL, Client
 from keepstep.client.errors import BadInput, ServerDown
+from keepstep.client.run_servers import find_named_run, find_runs
+from keepstep.client.submission.sweeps import RankedJob, read_score, sort_by_score
 from keepstep.common.formatting import format_names, format_quantity, format_speed
 from keepstep.common.secrets import find_secrets
 from keepstep.frameworks.registry import base_framework
@@ -251,7 +255,7 @@ def retry(
         from keepstep.client.submission import job_file
 
         new_code = job_file.survey_working_dir(folder)
-    client = connect(state_dir)
+    client = connect(state_dir, job=job)
     upload = _report_upload(new_code, as_json)
     start_step = None if step is None else parse_step(job, step)
     new_job = client.retry(
@@ -448,34 +452,52 @@ def ls(
 ) -> None:
     """List the active jobs and the ten that ended last, or rank jobs by a metric.
 
-    With --limit, --state, --label or --json, it lists older jobs too.
+    With --limit, --state, --label or --json, it lists older jobs too. It also lists all runs of
+    `keepstep launch` in this folder.
 
     A narrow terminal leaves out columns. To see all of them, pipe the output: `keepstep ls | cat`.
     """
     if minimize and maximize:
         raise BadInput("--minimize: cannot be combined with --maximize; choose one")
     metric = minimize or maximize
-    client = connect(state_dir)
+    state = state and state.upper()
     is_brief = not (limit or state or label or metric or as_json)
-    jobs = client.list(
-        cast("JobState | None", state and state.upper()),
-        label or (),
-        None if metric else limit,
-        project,
-        user,
-        active_first=not (metric or as_json),
-        max_ended=RECENT_JOBS if is_brief else None,
-    )
+    runs = find_runs(state_dir)
+    launched = [job for run in runs for job in run.list_jobs()]
+    launched = [job for job in launched if matches_filters(job, state, label or (), project, user)]
+    launched.sort(key=lambda job: job["created_at"], reverse=True)
+    jobs: Sequence[Job] = []
+    ranking: list[RankedJob] = []
+    # Runs need no server. If the state folder is a run, a server would only repeat its jobs.
+    with suppress(ServerDown) if runs else nullcontext():
+        if not (runs and state == INTERRUPTED) and not find_named_run(state_dir):
+            client = connect(state_dir)
+            jobs = client.list(
+                cast("JobState | None", state),
+                label or (),
+                None if metric else limit,
+                project,
+                user,
+                active_first=not (metric or as_json),
+                max_ended=RECENT_JOBS if is_brief else None,
+            )
+            ranking += client.rank(jobs, metric, maximize=bool(maximize)) if metric else ()
     if metric:
-        ranking = client.rank(jobs, metric, maximize=bool(maximize))[:limit]
+        for job in cast("list[Job]", launched):
+            ranking.append(RankedJob(job, read_score(job, metric, lambda *_: ())))
+        ranking = sort_by_score(ranking, bool(maximize))[:limit]
         if as_json:
             show.print_json_items({**job, "score": score} for job, score in ranking)
         else:
             job_output.print_ranking(ranking, metric)
     elif as_json:
-        show.print_json_items(jobs)
+        show.print_json_items([*launched, *jobs][:limit])
     else:
-        _print_job_table(jobs)
+        jobs = jobs[: limit and max(0, limit - len(launched))]
+        if jobs or not launched:
+            _print_job_table(jobs)
+        if launched:
+            print_run_table(launched[:limit])
 
 
 def _print_job_table(jobs: Sequence[Job]) -> None:
@@ -536,7 +558,7 @@ def get(
         print_list = watch.show_ranks if ranks else watch.show_attempts
         print_list(job, as_json, state_dir)
         return
-    client = connect(state_dir)
+    client = connect(state_dir, job=job)
     details = client.get(job)
     if as_json:
         show.print_json(details)
@@ -578,13 +600,13 @@ def cancel(
     To shorten the grace period, run it again with a smaller `--grace` or with `--force`.
     """
     _require_job_or_labels(jobs, labels)
-    client = connect(state_dir, reason)
     if not jobs:
-        job_ids = client.cancel_all(labels or (), grace, force, project)
+        job_ids = connect(state_dir, reason).cancel_all(labels or (), grace, force, project)
         _print_affected_jobs(job_ids, "cancel requested for", as_json)
         return
     # Find all first, so that a misspelled name cancels nothing.
-    for found in [client.get(job) for job in jobs]:
+    clients = [connect(state_dir, reason, job) for job in jobs]
+    for client, found in [(one, one.get(job)) for one, job in zip(clients, jobs, strict=True)]:
         if len(jobs) > 1 and found["state"] in FINAL:
             show.print_remark(f"{found['name']} has ended already: {found['state']}")
             continue
@@ -611,7 +633,7 @@ def suspend(
     """Save a job's state and free its nodes until you resume it. `keepstep ls` shows SUSPENDED when
     the job has stopped.
     """
-    changed = connect(state_dir, reason).suspend(job)
+    changed = connect(state_dir, reason, job).suspend(job)
     _print_request_result(changed, "suspend requested; the job is", as_json, goal_state="SUSPENDED")
 
 
@@ -622,7 +644,7 @@ def resume(
 
     A job that waits for a fault to end tries again at once.
     """
-    changed = connect(state_dir, reason).resume(job)
+    changed = connect(state_dir, reason, job).resume(job)
     _print_request_result(changed, "resume requested, which takes a moment; the job is", as_json)
 
 
@@ -669,7 +691,7 @@ def set_job(
         fields["preemptible"] = True
     if not fields:
         raise BadInput("nothing to change; add FIELD=VALUE, `--max-cost AMOUNT` or `--preemptible`")
-    changed = connect(state_dir, reason).change(job, fields)
+    changed = connect(state_dir, reason, job).change(job, fields)
     summaries = [f"changed {', '.join(fields)}"]
     if any(name.startswith("secrets.") for name in fields):
         summaries.append("the ranks get new secrets at their next start")
@@ -701,7 +723,7 @@ def delete(
 ) -> None:
     """Delete an ended job with its checkpoints, logs and history. You cannot undo this."""
     _require_job_or_labels(job, labels)
-    client = connect(state_dir, reason)
+    client = connect(state_dir, reason, job)
     if job is None:
         _print_affected_jobs(client.delete_all(labels or (), project), "deleted", as_json)
         return
@@ -727,7 +749,7 @@ def wait(
     decides.
     """
     _require_job_or_labels(job, labels)
-    client = connect(state_dir)
+    client = connect(state_dir, job=job)
     if job is None:
         ended = client.wait_all(labels or (), timeout, _remark_suspended, project)
         job_output.exit_with_summary(ended, as_json)
@@ -776,5 +798,5 @@ def drill(
     state_dir: StateDir = None,
 ) -> None:
     """Inject a real fault into a running job. Use this to test that it recovers."""
-    result = connect(state_dir).drill(job, fault, rank)
+    result = connect(state_dir, job=job).drill(job, fault, rank)
     show.print_result(result, result["message"], as_json)

@@ -29,7 +29,7 @@ def stacks(job: JobRef, as_json: AsJson = False, state_dir: StateDir = None) -> 
     """Show what every rank does now, as Python stacks. Ranks with equal stacks appear together. The
     job does not pause.
     """
-    rank_stacks = connect(state_dir).stacks(job)
+    rank_stacks = connect(state_dir, job=job).stacks(job)
     if as_json:
         show.print_json_items(rank_stacks)
     else:
@@ -84,7 +84,7 @@ def exec_command(
     if terminal and re.fullmatch(r"[A-Za-z0-9.+_-]{1,100}", os.environ.get("TERM", "")):
         terminal["term"] = os.environ["TERM"]
     with (
-        connect(state_dir).exec(job, command or (), rank, terminal) as running,
+        connect(state_dir, job=job).exec(job, command or (), rank, terminal) as running,
         _attach_terminal(running, terminal is not None),
     ):
         # Reading our input blocks, so it gets a thread, while this one prints the output.
@@ -179,7 +179,7 @@ def port_forward(
             field="PORT",
         ) from error
     with listener:
-        client = connect(state_dir)
+        client = connect(state_dir, job=job)
         handle = client.exec(job, rank=rank, port=job_port)
         address = f"127.0.0.1:{listener.getsockname()[1]}"
         if as_json:

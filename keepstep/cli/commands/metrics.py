@@ -48,7 +48,7 @@ def metrics(
     """
     if as_csv and (as_json or tensorboard):
         raise BadInput("cannot be combined with --json or --tensorboard; choose one", field="--csv")
-    client = connect(state_dir)
+    client = connect(state_dir, job=job)
     names = name or ()
     job_id = client.get(job)["id"]
     if names:

@@ -13,7 +13,9 @@ import typer
 from keepstep.cli import show
 from keepstep.client.client import Client
 from keepstep.client.discovery import LOOPBACK
-from keepstep.client.errors import BadInput, ClientError
+from keepstep.client.errors import BadInput, ClientError, ServerDown
+from keepstep.client.run_servers import find_runs
+from keepstep.common.formatting import format_names
 
 
 def complete_job(ctx: typer.Context) -> list[str]:
@@ -33,7 +35,10 @@ StateDir = Annotated[
     Path | None,
     typer.Option(
         "--state-dir",
-        help="The server's state folder. Default: KEEPSTEP_STATE_DIR, or one in your home.",
+        help=(
+            "The server's state folder, or a folder of runs. "
+            "Default: KEEPSTEP_STATE_DIR, or .keepstep and one in your home."
+        ),
     ),
 ]
 JobRef = Annotated[
@@ -56,13 +61,27 @@ ReasonOption = Annotated[
 RankOption = Annotated[int | None, typer.Option(help="Show only this rank.")]
 
 
-def connect(state_dir: Path | None, reason: str = "") -> Client:
+def connect(state_dir: Path | None, reason: str = "", job: str | None = None) -> Client:
     """Return a client for the server in KEEPSTEP_SERVER, or else for the one of the state folder.
 
-    ``reason``: why the user makes a change, for the audit log. Raises ServerDown, SettingsError.
+    ``reason``: why the user makes a change, for the audit log. ``job``: the command's JOB. If a run
+    of `keepstep launch` has it, the client is for that run. Raises ServerDown, SettingsError.
     """
+    runs = find_runs(state_dir) if job else []
+    for run in runs:
+        if job and run.has_job(job):
+            return Client(state_dir=run.path, reason=reason)
     client = Client(state_dir=state_dir, reason=reason)
-    url = urlsplit(client.address)
+    try:
+        url = urlsplit(client.address)
+    except ServerDown as error:
+        if not runs:
+            raise
+        names = format_names([run.path.name for run in runs], limit=10)
+        raise ServerDown(
+            f"no run here has the name or job id {job!r}, and {error.what}",
+            remedy=f"the runs here are {names}",
+        ) from error
     if sys.stderr.isatty() and url.scheme == "http" and url.hostname not in LOOPBACK:
         show.print_remark(
             f"warning: your token is sent to {client.address} unencrypted. "

@@ -72,7 +72,7 @@ def logs(
     state_dir: StateDir = None,
 ) -> None:
     """Print a job's output in time order, with its waits, failures and recoveries."""
-    client = connect(state_dir)
+    client = connect(state_dir, job=job)
     job_info = client.get(job)
     selects_lines = rank is not None or generation is not None or tail is not None
     if preparation and (follow or timestamps or selects_lines):
@@ -124,7 +124,7 @@ def events(
     state_dir: StateDir = None,
 ) -> None:
     """Show a job's history, oldest event first."""
-    client = connect(state_dir)
+    client = connect(state_dir, job=job)
     if follow:
         follow_events(client, client.get(job), as_json)
         return
@@ -155,7 +155,7 @@ def incidents(
     job: JobRef, stacks: StacksOption = False, as_json: AsJson = False, state_dir: StateDir = None
 ) -> None:
     """Show a job's failures and recoveries, oldest first."""
-    items = connect(state_dir).incidents(job)
+    items = connect(state_dir, job=job).incidents(job)
     if as_json:
         show.print_json_items(items)
         return
@@ -216,7 +216,7 @@ def _print_incident_remarks(items: Sequence[Incident]) -> None:
 
 def show_attempts(job: str, as_json: bool, state_dir: Path | None) -> None:
     """Show a job's attempts: where each ran and how it ended."""
-    items = connect(state_dir).attempts(job)
+    items = connect(state_dir, job=job).attempts(job)
     if as_json:
         show.print_json_items(items)
     else:
@@ -239,7 +239,7 @@ def show_attempts(job: str, as_json: bool, state_dir: Path | None) -> None:
 
 def show_ranks(job: str, as_json: bool, state_dir: Path | None) -> None:
     """Show a job's training processes."""
-    items = connect(state_dir).ranks(job)
+    items = connect(state_dir, job=job).ranks(job)
     if as_json:
         show.print_json_items(items)
         return

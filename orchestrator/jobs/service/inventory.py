@@ -111,7 +111,7 @@ def update_from_storage(store: SqlStore, storage: str, fence: int) -> BackupReco
     inventory = InventoryUpdater(store, StoredCheckpoints(), layout.folder_of)
     unknown_ids = set(open_folder(layout.jobs).folders())
     _, attempts = store.open_jobs()
-    for job in _list_all_jobs(store):
+    for job in list_all_jobs(store):
         unknown_ids.discard(job.id)
         url = layout.folder_of(job)
         # A job that has never started has no folder to lose.
@@ -144,7 +144,7 @@ def update_from_storage(store: SqlStore, storage: str, fence: int) -> BackupReco
     return replace(result, unknown=sorted(unknown_ids))
 
 
-def _list_all_jobs(store: SqlStore) -> list[Job]:
+def list_all_jobs(store: SqlStore) -> list[Job]:
     jobs, after = store.jobs(None, {}, JOBS_PER_PAGE, None)
     while after is not None:
         more, after = store.jobs(None, {}, JOBS_PER_PAGE, after)
