@@ -222,6 +222,7 @@ def run_control_plane(
     *,
     adopts_storage: bool = False,
     say: Callable[[str], None] = lambda _: None,
+    provider: ClusterProvider | None = None,
 ) -> Iterator[ControlPlane]:
     """Run a server's parts until the context ends.
 
@@ -231,7 +232,8 @@ def run_control_plane(
 
     ``nodes``, ``gpus_per_node``: the size of the embedded cluster. ``port_guards``: sockets that it
     keeps open, so that no job can take the server's port. ``adopts_storage``: remember the storage
-    for later commands. ``say`` gets sentences for the user.
+    for later commands. ``say`` gets sentences for the user. ``provider``: a cluster that the
+    caller has started on this machine, in place of the embedded one.
     Raises SettingsError, Unavailable.
     """
     problem = StoredCheckpoints().explain_unusable(settings.storage)
@@ -259,7 +261,7 @@ def run_control_plane(
 
         wake = threading.Event()
         connection = connect_cluster(
-            _choose_cluster_provider(settings, nodes, gpus_per_node, port_guards),
+            provider or _choose_cluster_provider(settings, nodes, gpus_per_node, port_guards),
             namespace=f"ks-{store.installation()}",
             log=settings.state_dir / "driver-up.log",
             wake=wake,

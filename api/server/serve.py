@@ -15,7 +15,8 @@ import socket
 import ssl
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager
+from dataclasses import dataclass
 from functools import partial
 from io import TextIOWrapper
 from ipaddress import ip_address
@@ -71,10 +72,47 @@ def serve(
     ``ready`` is called once the server accepts requests. ``as_service``: systemd runs it. For the
     other arguments and for errors, see ``bootstrap.run_control_plane``.
     """
+    run_control_plane = partial(
+        bootstrap.run_control_plane,
+        nodes=nodes,
+        gpus_per_node=gpus_per_node,
+        adopts_storage=adopts_storage,
+        say=say,
+    )
+    with (
+        _handle_stop_signals() as stop,
+        open_server(settings, run_control_plane, as_service) as server,
+    ):
+        stop.server = server.http
+        ready(server.address, server.gate.invite() if settings.cluster_host else None)
+        asyncio.run(server.http.serve(sockets=[server.listener]))
+    return stop.received
+
+
+@dataclass(frozen=True)
+class OpenServer:
+    """A server that listens. The kernel holds the first connections until ``http`` serves."""
+
+    address: str
+    control: bootstrap.ControlPlane  # all that stands behind the routes
+    gate: JoinGate  # admits the machines that run `keepstep join`
+    http: uvicorn.Server
+    listener: socket.socket
+
+
+@contextmanager
+def open_server(
+    settings: ServerSettings,
+    run_control_plane: Callable[..., AbstractContextManager[bootstrap.ControlPlane]],
+    as_service: bool = False,
+) -> Iterator[OpenServer]:
+    """Start all parts of a server, and publish its address in the state folder for clients.
+
+    ``run_control_plane`` gets the settings and ``port_guards``.
+    """
     prepare_state_dir(settings.state_dir)
     with ExitStack() as stack:
         stack.enter_context(server_record.hold_state_lock(settings.state_dir))
-        stop = stack.enter_context(_handle_stop_signals())
         if settings.cluster_host:
             # Other machines are to join, so fail now if they could not reach us at this address.
             resolve_host(settings.cluster_host)
@@ -89,55 +127,23 @@ def serve(
             _warn_if_open(listener)
         token = access_token(settings)
         address = _format_url(settings.host, listener, "https" if tls_options else "http")
-        # The control plane is all that stands behind the routes: database, cluster and reconciler.
-        control = stack.enter_context(
-            bootstrap.run_control_plane(
-                # Notifications need an address for their links.
-                settings.model_copy(update={"public_url": settings.public_url or address}),
-                nodes,
-                gpus_per_node,
-                guard_fds,
-                adopts_storage=adopts_storage,
-                say=say,
-            )
-        )
-        # This admits the machines that run `keepstep join`.
-        gate = JoinGate(
-            settings,
-            control,
-            address,
-            partial(embedded_cluster.find_cluster, settings.state_dir),
-            as_service,
-        )
-
-        def announce() -> None:
-            """Publish our address in the state folder for local clients, and call ``ready``."""
-            certificate = (
-                str(settings.tls_certificate.absolute()) if settings.tls_certificate else ""
-            )
-            stack.enter_context(
-                server_record.publish_record(settings.state_dir, address, token, certificate)
-            )
-            ready(address, gate.invite() if settings.cluster_host else None)
-
+        # Notifications need an address for their links.
+        with_url = settings.model_copy(update={"public_url": settings.public_url or address})
+        control = stack.enter_context(run_control_plane(with_url, port_guards=guard_fds))
+        find_cluster = partial(embedded_cluster.find_cluster, settings.state_dir)
+        gate = JoinGate(settings, control, address, find_cluster, as_service)
         provider = OidcProvider(settings) if settings.oidc_issuer else None
-        app = create_app(
-            control,
-            token,
-            provider=provider,
-            join_gate=gate,
-        )
+        app = create_app(control, token, provider=provider, join_gate=gate)
         # uvicorn calls this callback at regular intervals.
         gc_timer = {"callback_notify": _collect_garbage, "timeout_notify": COLLECT_S}
         config = build_uvicorn_config(
             app, timeout_graceful_shutdown=DRAIN_S, **gc_timer, **tls_options
         )
-        stop.server = uvicorn.Server(config)
         stay_responsive()
         _listen(listener)
-        announce()  # the kernel holds the first connections until uvicorn accepts them
-        asyncio.run(stop.server.serve(sockets=[listener]))
-    return stop.received
+        certificate = str(settings.tls_certificate.absolute()) if settings.tls_certificate else ""
+        with server_record.publish_record(settings.state_dir, address, token, certificate):
+            yield OpenServer(address, control, gate, uvicorn.Server(config), listener)
 
 
 def build_uvicorn_config(app: ASGIApp, **options: Any) -> uvicorn.Config:

@@ -34,10 +34,12 @@ from keepstep.cli.commands import (
     study,
     watch,
 )
+from keepstep.cli.entry import launch
 from keepstep.client.errors import BadInput, ClientError, StillRunning
 
 SECTIONS = {
     "Overview": ("status",),
+    "Without a server": ("launch",),
     "Jobs": ("run", "submit", "ls", "wait", "cancel", "suspend", "resume", "retry", "job"),
     "Look inside a job": ("get", "logs", "events", "incidents", "drill", "open", "port-forward"),
     "Results and numbers": ("download", "usage", "study"),
@@ -239,6 +241,9 @@ SERVER_COMMANDS = (
 for command in COMMANDS:
     app.command(command.__name__)(command)
 app.command("run", cls=ProgramCommand)(run.run)
+# ``entry`` runs it. This lists it, and serves `python -m keepstep.cli.main`.
+ANY_WORDS = {"allow_extra_args": True, "ignore_unknown_options": True, "help_option_names": []}
+app.command("launch", context_settings=ANY_WORDS)(launch)
 job.command("exec", cls=ProgramCommand)(live.exec_command)
 app.command("open")(accounts.open_pages)
 app.command("port-forward")(live.port_forward)

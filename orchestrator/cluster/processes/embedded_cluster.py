@@ -166,7 +166,7 @@ def launch_cluster(state_dir: Path, cluster: ClusterRecord, limit_s: float) -> s
                 stdout=output,
                 stderr=log,
                 cwd="/",  # no worker could start in a folder that a cleaner has removed
-                env=_build_environment(state_dir, cluster),
+                env=build_environment(state_dir, cluster),
                 start_new_session=True,  # so that Ctrl-C in the server's terminal does not reach it
                 timeout=limit_s,
                 check=False,
@@ -185,7 +185,7 @@ def launch_cluster(state_dir: Path, cluster: ClusterRecord, limit_s: float) -> s
     return str(answer["address"])
 
 
-def _build_environment(state_dir: Path, cluster: ClusterRecord) -> dict[str, str]:
+def build_environment(state_dir: Path, cluster: ClusterRecord) -> dict[str, str]:
     """Return the environment of the cluster's processes.
 
     It is ours, without the server's secrets and the settings for other clusters.

@@ -47,7 +47,7 @@ def _start_cluster(cluster: ClusterRecord, log: Path) -> str:
     """Return the head's address once all nodes run. Raises SettingsError, Unavailable."""
     import ray._private.node  # noqa: F401
 
-    gpu_variable, usable = (local_gpus.CUDA, None) if cluster.gpus_per_node == 0 else _detect_gpus()
+    gpu_variable, usable = (local_gpus.CUDA, None) if cluster.gpus_per_node == 0 else detect_gpus()
     gpus = cluster.gpus_per_node
     if gpus is None:
         gpus = local_gpus.equal_share(usable, cluster.nodes)
@@ -116,7 +116,7 @@ def _await_node(reports: Connection) -> RunningNode:
     return report
 
 
-def _detect_gpus() -> tuple[str, list[str] | None]:
+def detect_gpus() -> tuple[str, list[str] | None]:
     """Return the variable through which Ray assigns this machine's GPUs, and the usable GPUs.
 
     Also set that variable in our environment.

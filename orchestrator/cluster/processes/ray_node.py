@@ -213,7 +213,7 @@ def run_ray_node(
 
     Raises Unavailable if the node cannot start, or if one of Ray's processes ends.
     """
-    drain_s = read_drain_seconds()
+    read_drain_seconds()  # fail now, and not at the drain
     os.environ.update({**options.variables, **options.machine.commands})
     for name, value in (ray_environment(token=None) | NODE_SETTINGS).items():
         os.environ.setdefault(name, value)  # before Ray is imported
@@ -235,7 +235,7 @@ def run_ray_node(
                 # Ray's processes block SIGINT, so the first Ctrl-C has spared them. Another one
                 # ends the drain.
                 signal.signal(signal.SIGINT, lambda number, _: sys.exit(128 + number))
-                NodeDrain(node, drain_s, say).run()
+                NodeDrain(node, read_drain_seconds(), say).run()
         finally:
             node.kill_all_processes(check_alive=False, allow_graceful=True)
     if not dead_processes:

@@ -352,7 +352,7 @@ def choose_framework_fields(
     return {"framework": framework}
 
 
-def guess_framework(command: Sequence[str], folder: zipfile.Path) -> str:
+def guess_framework(command: Sequence[str], folder: Path | zipfile.Path) -> str:
     """Return the only framework that the script imports, directly or through modules in ``folder``.
 
     Else return "plain".
@@ -365,7 +365,9 @@ def guess_framework(command: Sequence[str], folder: zipfile.Path) -> str:
     return frameworks.pop() if len(frameworks) == 1 else "plain"
 
 
-def _find_frameworks(command: Sequence[str], folder: zipfile.Path, with_optional: bool) -> set[str]:
+def _find_frameworks(
+    command: Sequence[str], folder: Path | zipfile.Path, with_optional: bool
+) -> set[str]:
     """Return the frameworks that the command's program imports.
 
     This reads the source of the program and of its own modules in ``folder``. ``with_optional``:

@@ -1,0 +1,163 @@
+"""The launch on the first node: it takes the run, starts Ray and the server, and runs the job."""
+
+import asyncio
+import secrets
+import socket
+from collections.abc import Iterator
+from contextlib import ExitStack, closing, contextmanager, suppress
+from dataclasses import replace
+from functools import partial
+from ipaddress import ip_address
+from pathlib import Path
+from typing import TYPE_CHECKING
+from urllib.parse import urlsplit
+
+from api.cli.launch import runs
+from api.cli.launch.allocation import Allocation, find_slurm_job, is_pod
+from api.cli.launch.configuration import list_changes, remember_configuration
+from api.cli.launch.node import LaunchNode, end_heartbeat
+from api.cli.launch.options import LaunchOptions
+from api.cli.launch.peers import Peers
+from api.cli.launch.stopping import FAILED, requeue
+from api.cli.launch.terminal import say
+from keepstep.client.errors import BadInput, ClientError
+from keepstep.client.run_folders import HEARTBEAT, RunFolder
+from orchestrator.cluster.processes.embedded_cluster import resolve_host
+from workers.contract.names import LOOPBACK
+from workers.system.background import start_thread
+from workers.system.caller import Caller
+from workers.system.ray_tls import list_local_hosts
+
+if TYPE_CHECKING:  # Ray starts while the server's modules load
+    from api.cli.launch.supervision import JobSupervisor
+    from api.server.serve import OpenServer
+
+
+def is_first_node(options: LaunchOptions, allocation: Allocation) -> bool:
+    """Without a number, that is the machine of the endpoint, as with torchrun."""
+    if allocation.index is not None:
+        return allocation.index == 0
+    with suppress(OSError):
+        address = socket.getaddrinfo(_read_meeting_host(options), 0)[0][4][0]
+        return address in list_local_hosts() or ip_address(address).is_loopback
+    return False
+
+
+def _read_meeting_host(options: LaunchOptions) -> str | None:
+    return urlsplit(f"//{options.rdzv_endpoint or ''}").hostname or options.master_addr
+
+
+def lead_launch(
+    options: LaunchOptions, allocation: Allocation, caller: Caller, peers: Peers
+) -> int:
+    """Run the job, and return the exit code. Raises ClientError, Unavailable, Interrupted."""
+    run = runs.find_run(options, allocation)
+    state_dir = runs.begin_launch(run)
+    with ExitStack() as stack:
+        stack.callback(end_heartbeat, state_dir / HEARTBEAT)
+        record = next(reversed(run.read_records()), None)
+        changes = list_changes(run.path, options.command, caller.variables) if record else []
+        start = runs.decide_start(record, changes, options, allocation)
+        if record and start is runs.Start.NONE:
+            run.write_record(
+                replace(record, allocation=allocation.id, requeues=allocation.requeues)
+            )
+            say(f"the run {run.path.name} has already finished. To train again, add --fresh")
+            return 0
+        is_new = start is runs.Start.NEW
+        variables = remember_configuration(run.path, options.command, caller.variables, is_new)
+        caller = replace(caller, variables=caller.variables | variables)
+        # A login node must be able to reach the server.
+        host = (
+            _find_own_address(options) if allocation.group or find_slurm_job() or is_pod() else ""
+        )
+        token = secrets.token_hex(32)
+        node = LaunchNode(caller, token, host if allocation.group else "", None, state_dir)
+        stack.enter_context(closing(node))
+
+        from api.cli.launch import job_start
+        from api.cli.launch.supervision import JobSupervisor
+        from keepstep.client.client import Client
+
+        peers.answer(head=node.open()[0], token=token, variables=variables)
+        spec = job_start.build_spec(options, allocation, run.path.name, node.running["gpus"])
+        if (count := peers.wait()) < allocation.min_nodes:
+            raise BadInput(
+                f"only {count} of {allocation.min_nodes} nodes have come. Start the others too, "
+                f"and share {options.state_dir} among all"
+            )
+        server = stack.enter_context(_run_server(run, state_dir, host or LOOPBACK, node))
+        client = stack.enter_context(Client(state_dir=state_dir))
+        job = job_start.start_job(client, spec, record, continues=not is_new)
+        first_step = job["checkpoint_step"] or (job["origin"]["step"] if job["origin"] else 0)
+        begins = f"continues from step {first_step}" if first_step else "starts from its beginning"
+        say(
+            f"the run {run.path.name} {begins}{(changes and '. Changed: ') or ''}{', '.join(changes)}"
+        )
+        supervisor = JobSupervisor(client, server.control, run, allocation, job)
+        supervisor.follow(node, peers)
+        with suppress(ClientError, OSError):
+            job_start.remove_superseded_checkpoints(client, supervisor.job)
+    return _conclude(supervisor, run, first_step, options, allocation)
+
+
+def _find_own_address(options: LaunchOptions) -> str:
+    """Return the address at which the other nodes reach this one."""
+    for host in filter(
+        None, (options.local_addr, _read_meeting_host(options), socket.gethostname())
+    ):
+        with suppress(ClientError):
+            return resolve_host(host)
+    with suppress(OSError), socket.socket(type=socket.SOCK_DGRAM) as probe:
+        probe.connect(("192.0.2.1", 9))  # this only chooses the default route, and sends nothing
+        return str(probe.getsockname()[0])
+    return LOOPBACK
+
+
+@contextmanager
+def _run_server(
+    run: RunFolder, state_dir: Path, host: str, node: LaunchNode
+) -> Iterator[OpenServer]:
+    """Run the ordinary server in a thread, with ``node`` as its cluster's head."""
+    from api.server.serve import open_server
+    from orchestrator import bootstrap, maintenance
+    from orchestrator.settings import load_server_settings
+
+    settings = load_server_settings(state_dir, host=host, port=0, storage=str(run.path))
+    if maintenance.database_exists(settings):
+        maintenance.release_cluster(settings)  # that of the last launch
+    with open_server(settings, partial(bootstrap.run_control_plane, provider=node)) as server:
+        serving = start_thread(asyncio.run, server.http.serve([server.listener]))
+        try:
+            yield server
+        finally:
+            server.http.should_exit = server.http.force_exit = True
+            serving.exception()
+
+
+def _conclude(
+    supervisor: JobSupervisor,
+    run: RunFolder,
+    first_step: int,
+    options: LaunchOptions,
+    allocation: Allocation,
+) -> int:
+    """Say how the job has ended, requeue it if that is due, and return the exit code."""
+    from keepstep.cli.show import format_warnings
+
+    job = supervisor.job
+    interruption = supervisor.interruption
+    for warning in format_warnings(job["warnings"]):
+        say(f"warning: {warning}")
+    if supervisor.is_finished:
+        say(f"the run {job['name']} has finished")
+        return 0
+    step = job["checkpoint_step"] or first_step
+    again = f". The same command continues from step {step}" if step else ""
+    if interruption is None:
+        say(f"the run {job['name']} is {job['state']}: {job['message'].removesuffix('.')}{again}")
+        return FAILED
+    say(f"the run {job['name']} has stopped before its end{again}")
+    if interruption.wants_requeue and find_slurm_job():
+        requeue(interruption, job, first_step, allocation.requeues < options.max_restarts)
+    return interruption.exit_code

@@ -1,0 +1,147 @@
+"""The nodes of a launch find each other through the shared folder, which only their user can read.
+
+Each further node keeps a file with a random name there, and the first node answers in a file of
+that name: with how to join, and at last with the exit code. So no answer can be an old one.
+"""
+
+import hashlib
+import json
+import secrets
+import signal
+import time
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+from api.cli.launch.allocation import Allocation, find_slurm_job
+from api.cli.launch.node import LaunchNode
+from api.cli.launch.stopping import read_signal
+from api.cli.launch.terminal import Interrupted, pause, say, wait_for_signal
+from keepstep.client.errors import BadInput
+from keepstep.protocol.node_files import write_atomically
+from keepstep.system.nfs import revalidate
+from orchestrator.cluster.existing_cluster import check_reachable
+from orchestrator.errors import Unavailable
+from workers.system.caller import Caller
+
+POLL_S = 0.25
+JOIN_S = 900.0  # for a node to appear, or to be replaced
+LAST_CALL_S = 30.0  # for further nodes, once there are enough
+
+
+def _locate(runs_folder: Path, allocation: Allocation) -> Path:
+    return runs_folder / ".nodes" / hashlib.sha256(allocation.group.encode()).hexdigest()[:16]
+
+
+class Peers:
+    """The first node's view of the others."""
+
+    def __init__(self, runs_folder: Path, allocation: Allocation) -> None:
+        self._folder = _locate(runs_folder, allocation)
+        self._allocation = allocation
+        self._answer: dict[str, Any] = {}
+        self._answered: set[Path] = set()
+        self._has_waited = False
+        for stale in self._list_requests():  # living nodes make theirs again
+            stale.unlink(missing_ok=True)
+
+    def _list_requests(self) -> set[Path]:
+        return set(revalidate(self._folder).glob("*.request")) if self._allocation.group else set()
+
+    def answer(self, **answer: Any) -> None:
+        """Give all nodes a new answer, or else give the last one to those that lack it."""
+        if answer:
+            self._answer = answer
+            self._answered.clear()
+        for request in self._list_requests() - self._answered:
+            with suppress(OSError):  # the next call tries again
+                data = json.dumps(self._answer).encode()
+                write_atomically(request.with_suffix(".answer"), data, mode=0o600)
+                self._answered.add(request)
+
+    def dismiss(self, exit_code: int) -> None:
+        """Give all nodes the exit code, also those that are yet to come."""
+        self.answer(exit_code=exit_code)
+        if not self._has_waited and exit_code < 128:
+            with suppress(Interrupted):
+                self.wait()
+
+    def wait(self) -> int:
+        """Wait for the other nodes, and return how many have come. Raises Interrupted."""
+        self._has_waited = True
+        started_at = time.monotonic()
+        deadline = started_at + JOIN_S
+        self.answer()
+        while (count := 1 + len(self._answered)) < self._allocation.count:
+            if count >= self._allocation.min_nodes:
+                deadline = min(deadline, time.monotonic() + LAST_CALL_S)
+            if time.monotonic() > deadline:
+                break
+            if time.monotonic() > started_at + LAST_CALL_S:
+                started_at = deadline
+                say(f"waiting for nodes: {count} of {self._allocation.count} see {self._folder}")
+            pause(POLL_S)
+            self.answer()
+        return count
+
+
+def follow_first_node(runs_folder: Path, allocation: Allocation, caller: Caller) -> int:
+    """Serve as a further node until the launch is over, and return its exit code.
+
+    Raises Interrupted, BadInput.
+    """
+    request = _locate(runs_folder, allocation) / f"{secrets.token_hex(8)}.request"
+    answer_file = request.with_suffix(".answer")
+    answer: dict[str, Any] = {}
+    node = None
+    # Under Slurm, no other first node will come.
+    patience_s = LAST_CALL_S if find_slurm_job() else JOIN_S
+    deadline = time.monotonic() + JOIN_S
+    try:
+        while time.monotonic() < deadline:
+            previous = answer
+            with suppress(OSError):  # there is no answer yet, or the storage is away
+                request.parent.mkdir(parents=True, exist_ok=True)
+                request.touch()
+                answer = json.loads(revalidate(answer_file).read_bytes())
+            if "exit_code" in answer:
+                return int(answer["exit_code"])
+            if node and (node.problem or answer != previous):
+                node.close()
+                node = None
+            if node or (node := _join(answer, caller)):
+                deadline = time.monotonic() + patience_s
+            if number := wait_for_signal(POLL_S):
+                _leave(node, number)
+        raise BadInput(
+            f"the first node does not answer. Start it too, and share {runs_folder} among all nodes"
+        )
+    finally:
+        if node:
+            node.close()
+        with suppress(OSError):
+            request.unlink(missing_ok=True)
+            answer_file.unlink(missing_ok=True)
+            request.parent.rmdir()
+
+
+def _join(answer: dict[str, Any], caller: Caller) -> LaunchNode | None:
+    if not answer:
+        return None
+    try:
+        check_reachable(answer["head"])
+    except Unavailable:
+        return None
+    caller = replace(caller, variables=caller.variables | answer["variables"])
+    host = answer["head"].rpartition(":")[0]
+    return LaunchNode(caller, answer["token"], host, answer["head"], state_dir=None)
+
+
+def _leave(node: LaunchNode | None, number: int) -> None:
+    """Let the job save or move, and raise Interrupted."""
+    if node:
+        node.drain(read_signal(number).seconds)
+        while not node.problem and wait_for_signal(POLL_S) != signal.SIGINT:
+            pass
+    raise Interrupted(number)

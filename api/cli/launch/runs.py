@@ -1,0 +1,158 @@
+"""Finds the run that a command means, keeps other launches out of it, and decides how it starts."""
+
+import hashlib
+import os
+import shutil
+import tempfile
+import time
+from contextlib import suppress
+from enum import Enum, auto
+from pathlib import Path
+
+from api.cli.launch.allocation import Allocation
+from api.cli.launch.options import NAME, LaunchOptions
+from api.cli.launch.terminal import pause, say
+from keepstep.client.errors import BadInput
+from keepstep.client.run_folders import HEARTBEAT, LEASE_S, JobRecord, RunFolder, list_runs
+from keepstep.common.formatting import format_names
+from keepstep.system.nfs import revalidate
+from orchestrator.state_folder import prepare_state_dir
+
+HEARTBEAT_S = 2.0
+
+
+class StillRunning(BadInput):
+    """Another launch has the run."""
+
+
+class Start(Enum):
+    NEW = auto()
+    CONTINUE = auto()
+    NONE = auto()  # it has finished
+
+
+def prepare_runs_folder(folder: Path) -> None:
+    """Raises SettingsError."""
+    if (folder / ".gitignore").exists() and list_runs(folder):
+        with suppress(OSError):  # Kubernetes opens a volume to the pod's group at each mount
+            folder.chmod(0o700)
+    prepare_state_dir(folder)
+    with suppress(FileExistsError), open(folder / ".gitignore", "x") as file:
+        file.write("*\n")
+
+
+def find_run(options: LaunchOptions, allocation: Allocation) -> RunFolder:
+    """Return the run that this command starts or continues. Raises BadInput."""
+    folder = os.path.relpath(os.getcwd(), options.state_dir)  # projects may share a --state-dir
+    digest = hashlib.sha256(ascii((folder, options.command)).encode()).hexdigest()[:8]
+    name = options.name or f"{_name_script(options.command)}-{digest}"
+    run = RunFolder(options.state_dir / "-".join(filter(None, (name, allocation.task))))
+    may_be_requeue = allocation.id and allocation.requeues
+    if options.name or not may_be_requeue or run.read_records():
+        return run
+    return _find_requeued_run(options, allocation) or run
+
+
+def _name_script(command: list[str]) -> str:
+    scripts = [Path(word).stem for word in command if word.endswith((".py", ".sh"))]
+    module = command[2:3] if command[:2] == ["python", "-m"] else []
+    return next(filter(NAME.fullmatch, (*module, *scripts, Path(command[0]).name)), "run")[:60]
+
+
+def _find_requeued_run(options: LaunchOptions, allocation: Allocation) -> RunFolder | None:
+    """Return the run that our allocation had launched here with other arguments, such as a date.
+
+    A batch script may launch several. Those that it has passed since its requeue are not meant.
+    """
+    own = [
+        (record, run)
+        for run in list_runs(options.state_dir)
+        for record in run.read_records()[-1:]
+        if record.allocation == allocation.id and run.path.name.endswith(allocation.task)
+    ]
+    passed = [record.job["created_at"] for record, _ in own if not is_requeue(record, allocation)]
+    differences = {
+        run: len(set(record.job["spec"]["command"]) ^ set(options.command))
+        for record, run in own
+        if record.job["created_at"] > max(passed, default="")
+        and _name_script(record.job["spec"]["command"]) == _name_script(options.command)
+    }
+    closest = [run for run, count in differences.items() if count == min(differences.values())]
+    if len(closest) > 1:
+        raise BadInput(
+            f"this requeue could continue {format_names(run.path.name for run in closest)}, "
+            "because its arguments have changed; give each launch its own --name"
+        )
+    return closest[0] if closest else None
+
+
+def is_requeue(record: JobRecord, allocation: Allocation) -> bool:
+    is_same = bool(allocation.id) and record.allocation == allocation.id
+    return is_same and record.requeues != allocation.requeues
+
+
+def begin_launch(run: RunFolder) -> Path:
+    """Return a new state folder, with which this launch has the run. Raises StillRunning.
+
+    Locks may outlive a dead node on NFS. So the newest folder has the run while its heartbeat goes
+    on, and a launch that finds a newer folder than its own ends.
+    """
+    launches = run.path / "launches"
+    launches.mkdir(parents=True, exist_ok=True)
+    earlier = run.list_launches()
+    if earlier:
+        _await_end(run, earlier[-1] / HEARTBEAT)
+    draft = Path(tempfile.mkdtemp(prefix=".", dir=launches))
+    (draft / HEARTBEAT).write_text(os.uname().nodename)
+    try:
+        state_dir = draft.rename(launches / str(int(earlier[-1].name) + 1 if earlier else 1))
+    except OSError:
+        shutil.rmtree(draft)
+        raise StillRunning(f"another launch has just started the run {run.path.name}") from None
+    run.copy_database(state_dir)
+    for folder in earlier[:-1]:
+        shutil.rmtree(folder, ignore_errors=True)
+    return state_dir
+
+
+def _await_end(run: RunFolder, heartbeat: Path) -> None:
+    """Wait until an earlier launch must have ended. Raises StillRunning."""
+    with suppress(FileNotFoundError):  # it has ended in order
+        beat_at = revalidate(heartbeat).stat().st_mtime
+        os.utime(run.path)  # to read the clock of the file server
+        age_s = max(0.0, run.path.stat().st_mtime - beat_at)
+        started_at = time.monotonic()
+        for wait_s in (2 * HEARTBEAT_S, LEASE_S - age_s):
+            if wait_s > 3 * HEARTBEAT_S:
+                say(f"waiting {wait_s:.0f} s, until the last launch has certainly ended")
+            while time.monotonic() - started_at < wait_s:
+                pause(0.2)
+                if revalidate(heartbeat).stat().st_mtime != beat_at:
+                    raise StillRunning(
+                        f"the run {run.path.name} is still running on {heartbeat.read_text()}; "
+                        "stop it first, or start another one with --name"
+                    )
+
+
+def decide_start(
+    record: JobRecord | None, changes: list[str], options: LaunchOptions, allocation: Allocation
+) -> Start:
+    """``changes``: what differs from the run's last launch. Raises BadInput."""
+    if record is None:
+        return Start.NEW
+    was_requeued = is_requeue(record, allocation)
+    if options.fresh and not was_requeued:
+        return Start.NEW
+    if was_requeued or not changes:
+        return Start.NONE if record.is_finished else Start.CONTINUE
+    if options.resume:
+        return Start.CONTINUE
+    job = record.job
+    has_state = job["checkpoint_step"] or job["origin"] or job["protection"] == "own_checkpoints"
+    may_have_state = job["protection"] == "snapshots" and job["state"] != "FAILED"
+    if record.is_finished or not (has_state or may_have_state):
+        return Start.NEW
+    raise BadInput(
+        f"the run {job['name']} is unfinished, and this has changed: {format_names(changes)}. "
+        "Add --resume to continue it anyway, --fresh to start over, or --name for another run"
+    )

@@ -1,0 +1,57 @@
+"""Why a launch stops before its job has finished, and whether Slurm should start it again."""
+
+import math
+import signal
+import time
+from dataclasses import dataclass, field
+
+from api.cli.launch.allocation import POD_GRACE_S, SlurmJob, find_slurm_job, is_pod
+from api.cli.launch.terminal import say
+from keepstep.schemas import Job
+from orchestrator.cluster.processes.node_drain import read_drain_seconds
+
+FAILED = 1
+
+
+@dataclass(frozen=True)
+class Interruption:
+    """``seconds``: until everything is killed, if that is known. ``bad_nodes``: to exclude."""
+
+    why: str
+    exit_code: int
+    seconds: float | None = None
+    wants_requeue: bool = False
+    bad_nodes: list[str] = field(default_factory=list)
+    signaled_at: float = math.inf  # Unix seconds; the ranks may have got that signal too
+
+
+def read_signal(number: int) -> Interruption:
+    signaled_at = time.time()
+    seconds = read_drain_seconds() or (POD_GRACE_S if is_pod() else None)
+    ends_allocation = False
+    if find_slurm_job():
+        left_s, ends_allocation = SlurmJob(find_slurm_job()).explain_signal()
+        seconds = max(0.0, left_s) if left_s < 3600 else seconds
+    why = f"got {signal.Signals(number).name}"
+    return Interruption(why, 128 + number, seconds, ends_allocation, signaled_at=signaled_at)
+
+
+def requeue(interruption: Interruption, job: Job, first_step: int, may_start_over: bool) -> None:
+    """Ask Slurm for another allocation, unless the job would only repeat this one.
+
+    ``first_step``: where this launch began. ``may_start_over``: the user has allowed a restart.
+    """
+    has_progressed = (job["checkpoint_step"] or 0) > first_step
+    can_resume = has_progressed or job["protection"] == "own_checkpoints"
+    # Other nodes, or a turn without a preemption, may get further. The same time limit will not.
+    may_get_further = job["protection"] != "none" and interruption.why != TIME_LIMIT
+    if not (can_resume or may_get_further or may_start_over):
+        say("not requeued, because nothing new was saved. --max-restarts allows to start over")
+    elif problem := SlurmJob(find_slurm_job()).requeue(interruption.bad_nodes):
+        say(f"Slurm did not requeue the job: {problem}")
+    else:
+        excluded = ", ".join(interruption.bad_nodes)
+        say(f"requeued{excluded and ' without '}{excluded}")
+
+
+TIME_LIMIT = "Slurm's time limit is near"
