@@ -151,18 +151,21 @@ def try_secrets(settings: ServerSettings, keys: Sequence[str]) -> int:
     return len(rows)
 
 
-def release_cluster(settings: ServerSettings) -> str:
+def release_cluster(settings: ServerSettings, forgets_nodes: bool = False) -> str:
     """Record that the jobs' cluster is gone for good, and return its name; empty: there was none.
 
-    Raises SettingsError, Unavailable.
+    ``forgets_nodes``: its machines will not return. Raises SettingsError, Unavailable.
     """
     from orchestrator.database import leases
     from orchestrator.database.leases import lock_database
+    from orchestrator.nodes.store import forget_all_nodes
 
     with open_database(settings.database_url) as engine, lock_database(settings.database_url):
         upgrade_database(settings)
         cluster = leases.read_cluster(engine)
         leases.forget_cluster(engine)
+        if forgets_nodes:
+            forget_all_nodes(engine)
         return cluster
 
 

@@ -62,6 +62,11 @@ OwnerColumn = Literal["node", "job_id"]
 _SAMPLE = TypeAdapter(GpuSample)
 
 
+def forget_all_nodes(engine: Engine) -> None:
+    with write_transaction(engine) as connection:
+        connection.execute(delete(NODES))
+
+
 def add_samples(connection: Connection, usage: Mapping[str, Usage], at: float) -> None:
     """Add a sample for each node that has GPUs, and for each job on them.
 

@@ -22,6 +22,7 @@ from api.cli.launch.stopping import FAILED, requeue
 from api.cli.launch.terminal import say
 from keepstep.client.errors import BadInput, ClientError
 from keepstep.client.run_folders import HEARTBEAT, RunFolder
+from keepstep.common.formatting import format_names
 from orchestrator.cluster.processes.embedded_cluster import resolve_host
 from workers.contract.names import LOOPBACK
 from workers.system.background import start_thread
@@ -91,9 +92,8 @@ def lead_launch(
         job = job_start.start_job(client, spec, record, continues=not is_new)
         first_step = job["checkpoint_step"] or (job["origin"]["step"] if job["origin"] else 0)
         begins = f"continues from step {first_step}" if first_step else "starts from its beginning"
-        say(
-            f"the run {run.path.name} {begins}{(changes and '. Changed: ') or ''}{', '.join(changes)}"
-        )
+        despite = f", with changes to {format_names(changes)}" if changes and not is_new else ""
+        say(f"the run {run.path.name} {begins}{despite}")
         supervisor = JobSupervisor(client, server.control, run, allocation, job)
         supervisor.follow(node, peers)
         with suppress(ClientError, OSError):
@@ -125,7 +125,7 @@ def _run_server(
 
     settings = load_server_settings(state_dir, host=host, port=0, storage=str(run.path))
     if maintenance.database_exists(settings):
-        maintenance.release_cluster(settings)  # that of the last launch
+        maintenance.release_cluster(settings, forgets_nodes=True)  # that of the last launch
     with open_server(settings, partial(bootstrap.run_control_plane, provider=node)) as server:
         serving = start_thread(asyncio.run, server.http.serve([server.listener]))
         try:
