@@ -4,6 +4,7 @@ handlers.
 
 from __future__ import annotations
 
+import sys
 import threading
 import time
 from collections.abc import Callable
@@ -29,5 +30,6 @@ def flush_trackers() -> None:
             print(
                 f"keepstep: {thread.name} did not flush within {LIMIT_S:g} s, "
                 "so it may lack the last values",
+                file=sys.stderr,
                 flush=True,
             )

@@ -85,7 +85,7 @@ def warn_from_spawned_worker(warning: str) -> None:
     not forks by default.
     """
     text = warning.format(name="a loader")
-    print(f"keepstep: {text}", flush=True)
+    print(f"keepstep: {text}", file=sys.stderr, flush=True)
     shm = os.environ.get("KEEPSTEP_SHM")
     if shm:
         leave_note(

@@ -15,6 +15,7 @@ The library's own code still decides the order. Import this module only if the s
 from __future__ import annotations
 
 import json
+import sys
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from copy import copy, deepcopy
@@ -168,7 +169,7 @@ class _ShufflePass:
             state_checksum = _checksum_other_keys(self._state)
             # A state from the middle of a pass has lost its buffered rows if it has no position.
             if state_checksum != _checksum_other_keys(self._source._init_state_dict()):
-                print(_BUFFER_LOST, flush=True)
+                print(_BUFFER_LOST, file=sys.stderr, flush=True)
             plain_state = self._state | {"type": self._plain_type}
             round_start = plain_state, self._bit_generator.state, 0, 0
         source_state, self._bit_generator.state, self._stand_in_count, self._checksum = round_start

@@ -176,6 +176,7 @@ class ExactStream(IterableDataset[Any]):
                 print(
                     "keepstep: The stream cannot seek exactly, "
                     f"so this restart reads {target_count} samples again",
+                    file=sys.stderr,
                     flush=True,
                 )
             samples = self._read_from_anchor(anchor, functions_digest)

@@ -162,6 +162,7 @@ def _continue_run(init: Callable[..., Any], /, *args: Any, **options: Any) -> An
             print(
                 "keepstep: If a rank was killed, W&B may lack its last values. "
                 "See `keepstep job metrics`",
+                file=sys.stderr,
                 flush=True,
             )
     return run
@@ -178,6 +179,7 @@ def _wait_for_flush(interval_s: float | None) -> None:
         print(
             "keepstep: This W&B does not flush at intervals, so it may lack the last values. "
             "Install wandb>=0.32",
+            file=sys.stderr,
             flush=True,
         )
 
@@ -340,6 +342,7 @@ def _keep_earlier_value(client: Any, run_id: str, key: str, value: Any) -> Any:
     print(
         f"keepstep: MLflow keeps the parameter {key} from before the restart. "
         f"The tag {CHANGED}{key} has its new value",
+        file=sys.stderr,
         flush=True,
     )
     return earlier

@@ -11,6 +11,7 @@ import contextlib
 import filecmp
 import os
 import shutil
+import sys
 import uuid
 from collections.abc import Iterator, Sequence
 from pathlib import Path
@@ -150,7 +151,7 @@ def copy_atomically(source: str, target: str, replace: bool = True) -> bool:
                     os.rename(target, f"{target}.before-{uuid.uuid4().hex[:8]}")
                 draft.rename(target)
                 marker.touch()
-                print(f"keepstep: Copied {source} to {target}", flush=True)
+                print(f"keepstep: Copied {source} to {target}", file=sys.stderr, flush=True)
     return os.path.exists(revalidate(Path(target)))
 
 

@@ -15,6 +15,7 @@ applied again, through ``reapply``, until the first step.
 
 from __future__ import annotations
 
+import sys
 from collections import Counter
 from collections.abc import Collection
 from functools import cache, partial
@@ -375,7 +376,7 @@ def _fit_uneven(fit: Any, model: keras.Model, /, *args: Any, **options: Any) -> 
 
 @cache
 def _print_once(text: str) -> None:
-    print(f"keepstep: {text}", flush=True)
+    print(f"keepstep: {text}", file=sys.stderr, flush=True)
 
 
 def _create_devices(count: int | None) -> list[str]:

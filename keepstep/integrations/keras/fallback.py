@@ -183,7 +183,7 @@ class _FitBackups:
         for logger in call.callbacks_of("CSVLogger"):
             logger.append = True  # otherwise it would overwrite the rows of the earlier epochs
         self._epoch_logs = details["logs"]
-        print(f"keepstep: This fit resumes from {backup.path}", flush=True)
+        print(f"keepstep: This fit resumes from {backup.path}", file=sys.stderr, flush=True)
         return int(details["next_epoch"])
 
     def _list_seeds(self) -> list[keras.Variable]:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import csv
 import io
 import os
+import sys
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary
@@ -99,6 +100,7 @@ def _rewind(writer: ExperimentWriter, source: str, count: int) -> None:
         print(
             f"keepstep: {source} has lost {count - len(rows)} of its {count} rows. "
             "Keep it on a shared file system",
+            file=sys.stderr,
             flush=True,
         )
     files, path = url_to_fs(writer.metrics_file_path)

@@ -7,6 +7,7 @@ its counters, intervals and schedules are those of the full job.
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, NamedTuple
@@ -96,5 +97,6 @@ def announce_sizes() -> None:
         counts = format_choices([str(count) for count in config.node_counts or ()])
         print(
             f"keepstep: This job can train on {counts} nodes, with the same samples in each step.",
+            file=sys.stderr,
             flush=True,
         )

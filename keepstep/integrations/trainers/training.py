@@ -9,6 +9,7 @@ hook at that point, so the callbacks wrap methods of their own trainer.
 from __future__ import annotations
 
 import math
+import sys
 from collections.abc import Callable, Mapping
 from functools import partial
 from itertools import islice
@@ -82,6 +83,7 @@ def announce_skipped(checkpoint: object) -> None:
         print(
             "keepstep: Training resumes from KeepStep's state, "
             f"so the trainer skips its checkpoint in {checkpoint}",
+            file=sys.stderr,
             flush=True,
         )
 

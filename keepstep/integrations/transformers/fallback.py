@@ -6,6 +6,7 @@ This module must work with any version of transformers, and without our callback
 from __future__ import annotations
 
 import json
+import sys
 from collections.abc import Callable
 from functools import cache
 from pathlib import Path
@@ -65,7 +66,11 @@ class TrainerFallback:
         for path in _gather(recorded, ranks)[0]:
             if all(_gather(_is_readable(Path(path)), ranks)):
                 _accept_numbered_cpus()
-                print(f"keepstep: The Trainer resumes from its own checkpoint {path}", flush=True)
+                print(
+                    f"keepstep: The Trainer resumes from its own checkpoint {path}",
+                    file=sys.stderr,
+                    flush=True,
+                )
                 return str(path)
         # A script that looks for its newest checkpoint may find the first one, cut off by the kill.
         if isinstance(wanted, str) and Path(wanted).parent == Path(self._trainer.args.output_dir):
@@ -170,5 +175,6 @@ def accept_own_output(
         print(
             f"keepstep: Only this job has written to {folder}, "
             "so the restart sets overwrite_output_dir",
+            file=sys.stderr,
             flush=True,
         )

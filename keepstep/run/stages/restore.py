@@ -116,6 +116,7 @@ def unpack_rank_stages(
         print(
             f"keepstep: Resuming step {state.step} of {old_world_size} ranks with {world_size} "
             f"ranks.{seeds}",
+            file=sys.stderr,
             flush=True,
         )
     return stages, current

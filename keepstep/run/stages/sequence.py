@@ -6,6 +6,7 @@ A restart runs the script from the top, so each snapshot holds all stages.
 from __future__ import annotations
 
 import contextlib
+import sys
 import time
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import asdict, dataclass, field, replace
@@ -322,7 +323,7 @@ class StageSequence:
             self._note_guess(stage, summaries, index)
             if saved.finished and self._config.position.rank == 0:
                 text = REPLAYED.format(number=stage.number, label=caller.label, steps=saved.steps)
-                print(text, flush=True)
+                print(text, file=sys.stderr, flush=True)
         # After a resize, the other stages are slow to read, and a replayed stage rarely needs them.
         if not (stage.is_replayed and is_resized):
             stage.load_others()

@@ -11,6 +11,7 @@ an "anchor": the number of batches before it, and the state of each worker's dat
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Iterator
 from copy import deepcopy
 from dataclasses import dataclass
@@ -127,6 +128,7 @@ class LoaderSeeker:
             print(
                 f"keepstep: The training data cannot seek, so this restart reads {skipped} "
                 "batches again",
+                file=sys.stderr,
                 flush=True,
             )
         if seeks:  # record anchors for the next restart
