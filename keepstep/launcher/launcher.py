@@ -69,6 +69,7 @@ from keepstep.protocol.messages import (
     encode_message,
 )
 from keepstep.protocol.node_files import NodeFiles
+from keepstep.protocol.rank_config import IN_PLACE_VARIABLE
 from keepstep.run.errors import describe_crash, is_crash, report_crash, write_error
 from keepstep.system.process_tree import (
     adopt_orphans,
@@ -399,10 +400,10 @@ def preload_framework(framework: str) -> str | None:
             if definition.module in sys.modules:
                 return None
             package = "it" if definition.extra is None else f"keepstep[{definition.extra}]"
-            return (
-                f"cannot import {name} for framework {framework}: {error}; "
-                f"install {package} on this node, or add it to the job's `runtime`"
-            )
+            remedy = f"install {package} on this node, or add it to the job's `runtime`"
+            if IN_PLACE_VARIABLE in os.environ:
+                remedy = f"install it for {sys.executable}, or activate another environment"
+            return f"cannot import {name} for framework {framework}: {error}; {remedy}"
     return None
 
 

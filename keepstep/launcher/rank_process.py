@@ -47,6 +47,7 @@ from keepstep.patches.patch import repeat_failures
 from keepstep.protocol.messages import MESSAGE_BYTES, LauncherConfig, StartRank, decode_message
 from keepstep.protocol.node_files import NodeFiles
 from keepstep.protocol.notes import leave_note
+from keepstep.protocol.rank_config import IN_PLACE_VARIABLE
 from keepstep.protocol.reasons import EventReason
 from keepstep.protocol.report import ErrorReport
 from keepstep.protocol.status_page import StatusPage
@@ -58,6 +59,8 @@ from keepstep.system.resource_limits import free_memory
 CANNOT_START = 125  # exit code of a rank whose own setup failed
 OOM_HANDICAP = 500  # thousandths of the memory that the kernel adds to a rank's own
 _PR_SET_PTRACER = 0x59616D61
+# A scheduler may send these to every process under `keepstep launch`.
+_STOP_SIGNALS = (signal.SIGTERM, signal.SIGUSR1, signal.SIGINT, signal.SIGHUP)
 _REMEDIES = {
     ARGV: "set it in `command` of the job",
     MODULE_PATH: "set PYTHONPATH in `env` of the job",
@@ -75,7 +78,10 @@ def run_rank(config: LauncherConfig, order: StartRank, pipes: list[int], cold: b
     os.setsid()
     # Remove the launcher's handler, which the fork has inherited.
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
-    # Ray blocks SIGINT in its workers, and the launcher inherits that.
+    if IN_PLACE_VARIABLE in os.environ:
+        # Slurm may warn all processes with it. Unlike a handler, this also holds after an exec.
+        signal.signal(signal.SIGUSR1, signal.SIG_IGN)
+    # Undo the launcher's mask.
     signal.pthread_sigmask(signal.SIG_SETMASK, ())
     _redirect_output(pipes)
     os.environ.update(order.env)
@@ -189,9 +195,11 @@ def _watch_imports(
             reason = EventReason.COLD_START
             effect = "each rank starts over in a new interpreter"
         remedy = _REMEDIES.get(variable, "set it in `env` of the job")
+        if IN_PLACE_VARIABLE in os.environ:
+            remedy = "set it before you run `keepstep launch`"
         text = f"{variable} changes before the script imports {library}, so {effect}; {remedy}"
         leave_note(Path(config.shm), rank, reason, variable, text)
-        print(f"keepstep: {text}", flush=True)
+        print(f"keepstep: {text}", file=sys.stderr, flush=True)
         if not is_late:
             os.chdir(config.cwd)
             os.execve(command[0], command, environment)
@@ -211,7 +219,8 @@ def reset_signals() -> None:
             signal.signal(number, signal.SIG_DFL)
     # Ranks need Python's usual handler for SIGINT. The launcher itself must not react to that
     # signal, so it blocks it, and each rank unblocks it.
-    signal.pthread_sigmask(signal.SIG_BLOCK, (signal.SIGINT,))
+    in_place = IN_PLACE_VARIABLE in os.environ
+    signal.pthread_sigmask(signal.SIG_BLOCK, _STOP_SIGNALS if in_place else (signal.SIGINT,))
     signal.signal(signal.SIGINT, signal.default_int_handler)
 
 
@@ -337,6 +346,8 @@ def wait_for_order(
         if has_no_order_yet and _has_free_memory(standbys=len(ranks)):
             prefault_pages(pid)
         data, fds, _, _ = socket.recv_fds(link, MESSAGE_BYTES, 2)
+    while signal.sigtimedwait(_STOP_SIGNALS, 0):  # these were meant for the last ranks
+        pass
     return (decode_message(data, StartRank), fds) if data else None
 
 

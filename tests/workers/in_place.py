@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from orchestrator.jobs.service.submission import new_job_id
 from tests.workers.local_jobs import PRELUDE, Jobs
 from workers.contract.group_spec import InPlace
 from workers.contract.messages import Outcome
@@ -31,8 +32,18 @@ class InPlaceJobs(Jobs):
         path = self._sockets / str(len(os.listdir(self._sockets)))
         serve_caller(path, self.caller)
         self.patch.setenv(CALLER_SOCKET, str(path))
-        fields: dict[str, Any] = {"command": (self.caller.python, "train.py"), "in_place": InPlace(restarts)}
+        job_id = changes.get("job_id") or new_job_id()
+        home = self.work / ".keepstep/run/jobs" / job_id
+        fields: dict[str, Any] = {"command": (self.caller.python, "train.py"), "job_id": job_id, "storage_url": str(home)}
+        fields["in_place"] = InPlace(restarts)
         return super().run(script, *args, **fields | changes)
+
+    def retry(self, script: str) -> Outcome | None:
+        return self.run(script, prior_protection=self.group.protection.for_retry(in_place=True))
+
+    @property
+    def message(self) -> str:
+        return self.group.ending.message
 
 
 @pytest.fixture

@@ -28,6 +28,7 @@ from workers.contract.orders import (
     PrepareFiles,
 )
 from workers.logs.parts import RetentionSchedule, remove_old_logs
+from workers.preparation.context import UnusableJob
 from workers.preparation.working_dir import find_missing_files
 from workers.system.background import BackgroundTasks, run_in_thread
 
@@ -187,7 +188,12 @@ class GenerationController:
         # So answer at once. ``launch`` still prepares them.
         if not self._context.storage.is_local and not self._parts.files.prepares_for_all(order):
             return ()
-        return await self._parts.files.prepare(order, LAUNCH_WAIT_S)
+        try:
+            return await self._parts.files.prepare(order, LAUNCH_WAIT_S)
+        except UnusableJob as error:
+            self._launcher.job_is_at_fault = True
+            self._launcher.give_up(str(error))
+            return None
 
     async def _can_reach_files(self) -> bool:
         if self._ranks.reports():  # a node that has run the job can restart without an object store

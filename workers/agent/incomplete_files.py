@@ -2,15 +2,19 @@
 
 Many scripts skip work whose result exists, and would train on half of their data. The files that
 stay must fit together, so whatever the script wrote after a moved file moves too, or nothing does.
+In the user's own folder, we only name those files.
 """
 
+import contextlib
 import filecmp
+import json
 import math
 import os
 import re
+import stat
 from collections import defaultdict
-from collections.abc import Collection
-from dataclasses import dataclass
+from collections.abc import Collection, Iterator
+from dataclasses import dataclass, replace
 from itertools import count
 from pathlib import Path, PurePosixPath
 
@@ -18,7 +22,7 @@ from keepstep.system.nfs import read_birth_time
 from workers.agent.earlier_start import is_model_file, is_output, list_plain_files
 from workers.contract.group_spec import GroupSpec
 from workers.contract.protection import LastStart
-from workers.files.tree import EARLIER_START, TickCallback, move_entry
+from workers.files.tree import CACHE_MARKS, EARLIER_START, TickCallback, move_entry
 from workers.preparation.working_dir import PLACEHOLDERS, list_bundle
 from workers.storage.folders import LocalFolder, local_path
 
@@ -26,6 +30,8 @@ MARKER_BYTES = 64  # a closed file up to this size only marks something, such as
 # A script that has not touched its files for twice as long as they have taken has finished them.
 SHORTEST_PAUSE_S = 10.0
 LONGEST_PAUSE_S = 600.0
+LONGEST_WATCH_S = 10.0  # between two looks at the open files
+_SKIPPED_FOLDERS = (".keepstep", ".git", "__pycache__")
 _IGNORED_NAMES = re.compile(
     r"(?<![a-z])(logs?|wandb|mlruns|mlflow|tfevents)(?![a-z])|\.(out|err|lock|pid)$|^saved/\."
 )
@@ -61,9 +67,12 @@ def move_incomplete_files(
     """
     root = LocalFolder(home, home)
     code = [PurePosixPath("work", path) for path in list_bundle(spec.bundle_url)]
+    old = {PurePosixPath(top) for top in (".", "work", "saved")}
+    old.update(part for path in code for part in (path, *path.parents))
+    files = list_plain_files(root, "work", tick) | list_plain_files(root, "saved", tick)
     pieces = [
         piece
-        for piece in _list_pieces(spec, root, start, code, open_inodes, tick)
+        for piece in _list_pieces(spec, root, start, files, old, open_inodes)
         if piece.written_at >= start.began_at - 1  # the clock of the storage may lag
     ]
     chosen = _choose_pieces(pieces, start)
@@ -81,6 +90,50 @@ def move_incomplete_files(
         tick()
         move_entry(root, name, f"{folder}/{name}")
     return names, folder
+
+
+def find_incomplete_files(
+    spec: GroupSpec, folder: Path, start: LastStart, record: Path, tick: TickCallback
+) -> list[str]:
+    """Return what ``move_incomplete_files`` would move, in the user's own ``folder``.
+
+    ``record`` lists the inodes that were open for writing, and was written while the ranks lived.
+    """
+    seen_at = record.stat().st_mtime
+    latest = start.ended_at + 1 if start.ended_at else seen_at + LONGEST_WATCH_S
+    start = replace(start, ended_at=start.ended_at or seen_at)
+    old = {PurePosixPath(".")}
+    files = {}
+    state_folder = record.parents[3:4]  # STATE/RUN/jobs/ID/record
+    for path, info in _walk_changed_folders(folder, state_folder, start.began_at, tick):
+        name = PurePosixPath(path.relative_to(folder))
+        # A later change is the user's, who may be fixing the script.
+        is_new = start.began_at <= info.st_ctime <= latest
+        if not is_new or (read_birth_time(str(path)) or math.inf) < start.began_at:
+            old.update((name, *name.parents))
+        elif stat.S_ISREG(info.st_mode):
+            files[str(name)] = info
+    open_inodes = json.loads(record.read_bytes())
+    pieces = _list_pieces(spec, LocalFolder(folder), start, files, old, open_inodes)
+    return [name for piece in _choose_pieces(pieces, start) for name in piece.names]
+
+
+def _walk_changed_folders(
+    top: Path, skipped: Collection[Path], since: float, tick: TickCallback
+) -> Iterator[tuple[Path, os.stat_result]]:
+    """Yield each folder, and its files only if it has new ones. A data set may have millions."""
+    for folder, subfolders, names in top.walk():
+        tick()
+        is_cache = folder.name in _SKIPPED_FOLDERS or not {*names, *subfolders}.isdisjoint(
+            CACHE_MARKS
+        )
+        if folder != top and (is_cache or folder in skipped):
+            subfolders.clear()
+            continue
+        with contextlib.suppress(OSError):  # other programs may work there too
+            yield folder, (info := folder.stat())
+            for name in names if info.st_mtime >= since else ():
+                yield folder / name, (folder / name).lstat()
 
 
 def _choose_pieces(pieces: list[_Piece], start: LastStart) -> list[_Piece]:
@@ -120,16 +173,13 @@ def _list_pieces(
     spec: GroupSpec,
     root: LocalFolder,
     start: LastStart,
-    code: list[PurePosixPath],
+    files: dict[str, os.stat_result],
+    old: set[PurePosixPath],
     open_inodes: Collection[int],
-    tick: TickCallback,
 ) -> list[_Piece]:
-    """Return what the job has written, apart from its logs."""
-    old = {PurePosixPath(top) for top in (".", "work", "saved")}
-    old.update(part for path in code for part in (path, *path.parents))
+    """Return what the job has written, apart from its logs. ``old`` paths were there before."""
     groups: dict[str, dict[str, os.stat_result]] = defaultdict(dict)
     tops: dict[str, set[str]] = defaultdict(set)
-    files = list_plain_files(root, "work", tick) | list_plain_files(root, "saved", tick)
     for name, info in files.items():
         path = PurePosixPath(name)
         # A script may check for any of its new folders, so the outermost one counts.

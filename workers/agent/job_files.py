@@ -16,19 +16,26 @@ Each background task has a generation and one of these kinds:
 
 import asyncio
 import contextlib
+import json
 import math
 import re
 from collections.abc import Callable, Coroutine
 from dataclasses import replace
 from functools import partial
+from pathlib import Path
 from typing import Any
 
+from keepstep.protocol.node_files import write_atomically
 from keepstep.protocol.reasons import EventReason
 from workers.agent.earlier_start import (
     find_results,
     keep_results,
 )
-from workers.agent.incomplete_files import move_incomplete_files
+from workers.agent.incomplete_files import (
+    LONGEST_WATCH_S,
+    find_incomplete_files,
+    move_incomplete_files,
+)
 from workers.agent.node_context import NodeContext
 from workers.agent.ranks.processes import RankProcesses
 from workers.agent.script_resume import CheckpointWatch, ScriptResume
@@ -41,9 +48,14 @@ from workers.files.mirror import FileMirror
 from workers.files.outputs import BadOutputError, list_outputs, store_outputs
 from workers.files.tree import EARLIER_START, SCRIPT_TOPS, Changed, TickCallback, format_file_names
 from workers.policy.lost_nodes import FILES_LOST
-from workers.preparation.context import find_usable_folder
+from workers.preparation.context import UnusableJob, find_usable_folder
 from workers.storage import folders
-from workers.system.background import ProgressClock, start_thread, wait_unless_stalled
+from workers.system.background import (
+    ProgressClock,
+    run_in_thread,
+    start_thread,
+    wait_unless_stalled,
+)
 from workers.system.processes import inodes_being_written, list_group_processes
 
 # The pauses between uploads while ranks run.
@@ -53,14 +65,18 @@ STALL_S = 20.0  # we give up work after this long without progress, if ranks wai
 PATIENT_STALL_S = 120.0  # the same when no rank waits
 # The pauses between attempts to store files. If outputs still fail, the ranks have to run again.
 STORE_PAUSES_S = (1.0, 4.0, 15.0, 60.0)
-# The pauses between two looks at the open files.
+# The first pause between two looks at the open files.
 SHORTEST_WATCH_S = 0.5
-LONGEST_WATCH_S = 10.0
+OPEN_FILES = ".open-files"  # in place, the job's folder keeps the last look for the next launch
 MOVED = (
     "the last start ended before its first step, while it was writing {}. "
     "KeepStep moved that to {}/, so the script writes it again. "
     "To keep such files in place, list them in `outputs`, "
     "or write them into KEEPSTEP_CHECKPOINT_DIR"
+)
+INCOMPLETE = (
+    "the last start ended before its first step, while it was writing {}. "
+    "That may be incomplete, so delete or check it, and launch again"
 )
 KEPT = (
     f"the script may start over and overwrite its results, so {EARLIER_START}/ has a copy of {{}}"
@@ -168,7 +184,7 @@ class JobFileManager:
         """Get the script's files ready, once for each generation.
 
         Return the arguments of ``restart.resume``. Return None if the files are not ready within
-        ``wait_s``, or if the work failed. The caller then calls again.
+        ``wait_s``, or if the work failed. The caller then calls again. Raises UnusableJob.
         """
         if self._mirror is None and not self.prepares_for_all(order):
             return ()
@@ -195,6 +211,8 @@ class JobFileManager:
         try:
             work = partial(self._prepare_for_all, order, resume)
             await self._run_until_stalled(work, PATIENT_STALL_S)
+        except UnusableJob:
+            raise
         except Exception as error:  # the ranks must wait, or they would start over
             self._report(
                 "the ranks wait, because KeepStep cannot prepare the script's files: "
@@ -236,7 +254,9 @@ class JobFileManager:
         """Keep the results of the last start, and move away what it has left half-written."""
         spec = self._context.spec
         home = self._context.home
-        if start.is_preparing:
+        if start.is_preparing and self._context.user_folder:
+            self._refuse_incomplete_files(self._context.user_folder, start, tick)
+        elif start.is_preparing:
             paths, folder = move_incomplete_files(spec, home, start, self._open_inodes, tick)
             if paths:
                 self._report(MOVED.format(format_file_names(paths), folder))
@@ -250,11 +270,25 @@ class JobFileManager:
             raise
         self._report(KEPT.format(format_file_names(results)))
 
+    def _refuse_incomplete_files(self, folder: Path, start: LastStart, tick: TickCallback) -> None:
+        """Raise UnusableJob, but only once, if the last start has left half-written files."""
+        record = self._context.home.parent / start.job_id / OPEN_FILES
+        if not record.exists():
+            return
+        names = find_incomplete_files(self._context.spec, folder, start, record, tick)
+        record.unlink()
+        if names:
+            raise UnusableJob(INCOMPLETE.format(format_file_names(names)))
+
     async def _watch_writers(self, generation: int) -> None:
         """Until the first step, keep ``_open_inodes`` up to date. A kill closes all files."""
         self._open_inodes = set()
         pause_s = SHORTEST_WATCH_S
         while not any(report.step for report in self._ranks.reports()):
+            if self._context.user_folder:
+                record = json.dumps(list(self._open_inodes)).encode()
+                with contextlib.suppress(OSError):
+                    await run_in_thread(write_atomically, self._context.home / OPEN_FILES, record)
             await asyncio.sleep(pause_s)
             pause_s = min(1.05 * pause_s, LONGEST_WATCH_S)
             inodes = await asyncio.to_thread(self._list_open_inodes, generation)

@@ -55,6 +55,7 @@ class NodeContext:
         self.tmp = tmp
         self.home = home  # the job's own folder, as this node sees it
         self.caller = caller  # only for a job that runs in place
+        self.user_folder = Path(caller.folder) if caller else None  # we never change its files
         self.notify_change = notify_change  # call it when the coordinator must learn news at once
         self.storage = StorageMonitor(spec, index, notify_change)
         self.mask = SecretMask(())  # hides the job's secrets in texts; it knows none yet

@@ -64,16 +64,20 @@ class ScriptCheckpoints:
     """The matches of the pattern ``policy.when`` for the job whose folder is ``home``.
 
     ``reaches_outside``: the job has our view of the machine, so it is not in a container.
-    All methods block, and raise OSError.
+    ``work``: the ranks' folder, if they run in place. All methods block, and raise OSError.
     """
 
-    def __init__(self, home: Path, policy: ResumePolicy, reaches_outside: bool) -> None:
+    def __init__(
+        self, home: Path, policy: ResumePolicy, reaches_outside: bool, work: Path | None = None
+    ) -> None:
         self._home = home
         self._root = LocalFolder(home, home)
         self._when = policy.when
         self._needs_number = policy.takes(NUMBER)
         self._reaches_outside = reaches_outside
-        self._base = home / ("saved" if policy.when.startswith(SAVED_PREFIX) else "work")
+        self._base = (
+            home / "saved" if policy.when.startswith(SAVED_PREFIX) else work or home / "work"
+        )
 
     def format_path(self, checkpoint: ScriptCheckpoint) -> str:
         """Return the path that replaces ``{newest}`` in the script's arguments."""
@@ -211,7 +215,9 @@ class ScriptResume:
         self.status = ScriptCheckpointStatus()
 
     def _open_checkpoints(self, home: Path) -> ScriptCheckpoints:
-        return ScriptCheckpoints(home, self._policy, not self._context.spec.in_container)
+        return ScriptCheckpoints(
+            home, self._policy, not self._context.spec.in_container, self._context.user_folder
+        )
 
     def choose(self, find_parent_url: Callable[[], str | None], tick: TickCallback) -> None:
         """Set ``arguments`` for the newest checkpoint on which the script has not failed."""
@@ -357,7 +363,10 @@ class CheckpointWatch:
         if spec.restart.resume is None:
             return {}
         checkpoints = ScriptCheckpoints(
-            self._context.home, spec.restart.resume, not spec.in_container
+            self._context.home,
+            spec.restart.resume,
+            not spec.in_container,
+            self._context.user_folder,
         )
         with contextlib.suppress(OSError):  # the script has just deleted one, or storage fails
             matches = await run_in_thread(checkpoints.list_newest_first, lambda: None)

@@ -118,7 +118,7 @@ def collect_status(
         missing_files=generations.missing_files,
         copying=parts.files.is_copying,
         awaits_launch=parts.files.awaits_launch,
-        retries_files=parts.files.is_retrying,
+        retries_files=parts.files.is_retrying or ranks.is_showing_output,
         storage=context.storage.status,
         script_checkpoint=parts.files.script_checkpoint,
         stacks_asked_at=ranks.evidence.asked_at,

@@ -280,7 +280,7 @@ class AgentStatus:
     storage_refused: bool = False  # ``problem`` is that the job may not create its folder
     user_refused: bool = False  # ``problem`` is that an admin must let the job's Unix user run here
     storage: StorageStatus = StorageStatus()
-    # An object store has not accepted the last files or logs of its ended ranks yet.
+    # An object store, or a stream of `keepstep launch`, has yet to take its ranks' last output.
     retries_files: bool = False
     script_checkpoint: ScriptCheckpointStatus = ScriptCheckpointStatus()
     # The script's files or its logs are on their way to or from an object store.

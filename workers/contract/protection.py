@@ -49,6 +49,7 @@ class LastStart:
     ended_at: float | None  # None while it runs, and if a node was lost
     is_preparing: bool  # the job has made no step yet
     is_unprotected: bool
+    job_id: Annotated[str, ValueLimits(100)] = ""  # in place, a retry takes over its parent's
 
 
 @dataclass(frozen=True)
@@ -67,6 +68,7 @@ class ProtectionState:
     rehearsal: Rehearsal | None = None  # None until the kill or a verdict
     last_start: LastStart | None = None
     is_mid_training: bool = False  # the ranks were last seen inside their loop
+    requested_generation: int = 0  # in place: the newest that the user has asked to start
 
     @property
     def is_known(self) -> bool:
@@ -76,8 +78,10 @@ class ProtectionState:
     def abandons(self, step: int, attempt: int, generation: int) -> bool:
         return any(rollback.abandons(step, attempt, generation) for rollback in self.rollbacks)
 
-    def for_retry(self) -> ProtectionState:
+    def for_retry(self, in_place: bool = False) -> ProtectionState:
         """Return the part of this state that a retry of the job starts with."""
         return ProtectionState(
-            needs_resume_arguments=self.needs_resume_arguments, is_mid_training=self.is_mid_training
+            needs_resume_arguments=self.needs_resume_arguments,
+            last_start=self.last_start if in_place else None,  # it meets the same files
+            is_mid_training=self.is_mid_training,
         )

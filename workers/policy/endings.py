@@ -94,7 +94,7 @@ def _warn_of_missing_steps(group: Group, now: float) -> Group:
     has_steps = progress.best_step is not None or progress.counted_step is not None
     checks_results = spec.success.steps or spec.success.files or spec.outputs
     has_checkpoints = group.inventory.checkpoints or spec.restart.resume
-    if not (has_steps or has_checkpoints or checks_results):
+    if not (has_steps or has_checkpoints or checks_results or spec.in_place):
         text = (
             "all ranks exited with code 0, but the job reported no step and wrote no checkpoint. "
             "Set `outputs` in the spec to check results"

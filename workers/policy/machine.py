@@ -65,7 +65,7 @@ from workers.policy.model.states import (
     Training,
 )
 from workers.policy.recovery import readiness
-from workers.policy.recovery.budget import RESTARTS_FORBIDDEN
+from workers.policy.recovery.budget import explain_forbidden_restart, obeys_max_restarts
 from workers.policy.recovery.node_replacement import (
     await_active_nodes,
     await_other_node,
@@ -192,8 +192,10 @@ def _gather(group: Group, observation: GroupObservation, now: float) -> Transiti
     )
     if obstacle is not None:
         return obstacle
-    if group.generation.number >= 0 and not group.spec.restart.enabled:  # as after a drain
-        text = f"the ranks had to stop; {RESTARTS_FORBIDDEN}"
+    is_limited = not group.spec.restart.enabled or obeys_max_restarts(group, now)
+    refusal = explain_forbidden_restart(group) if is_limited else ""
+    if group.generation.number >= 0 and refusal:  # as after a drain
+        text = f"the ranks had to stop; {refusal}"
         return Stop(group, Ending(Outcome.FAILED, Reason.BUDGET_SPENT, text))
     # If another process answers for one of these agents later, that agent has restarted.
     incarnations = {

@@ -134,7 +134,8 @@ def book_time(
     until = _find_held_until(meter, view, now)
     if not (at_once or update.changed or until - meter.booked_until >= BOOKING_INTERVAL_S):
         return update
-    if idle and not meter.had_idle_gpus:
+    # A job that runs in place has not asked for its GPUs.
+    if idle and not meter.had_idle_gpus and not update.job.spec.in_place:
         update = replace(update, events=(*update.events, warn_of_idle_gpus(before, idle, now)))
     meter = _advance_meter(meter, before, view, until)
     periods = divide_periods(meter.open, subtract_buckets(_sum_time(attempt, meter), meter.closed))

@@ -183,7 +183,7 @@ class SubmissionService(ScopedService):
             # The retry asks for no new limit. Take the current one, which someone may have changed.
             job = replace(job, cost_limit=parent.cost_limit and CostLimit(parent.cost_limit.amount))
         # Keep what the parent has learned about the arguments that its script needs to resume.
-        job = replace(job, protection=parent.protection.for_retry())
+        job = replace(job, protection=parent.protection.for_retry(spec.in_place is not None))
         message = f"submitted as a retry of job {parent.id}; starts {_describe_retry_start(job)}"
         if step is None:
             message += self._validator.origins.explain_skipped(parent)

@@ -61,6 +61,10 @@ def test_a_script_may_hide_all_gpus(warm: WarmLauncher, shm: Path, driver: dict[
     assert warm.run(shm, 1, f"{USE_GPUS} keepstep", [0], **GIVEN_TWO | driver | DRIVER_NOT_READY, CHOSEN="")[0]["device="] == "cpu"
 
 
+def test_in_place_a_build_for_cpus_trains_beside_working_gpus(warm: WarmLauncher, shm: Path, driver: dict[str, str]) -> None:
+    assert warm.run(shm, 1, f"{USE_GPUS} keepstep", [0], **GIVEN_TWO | driver, KEEPSTEP_IN_PLACE="1")[0]["device="] == "cpu"
+
+
 def test_tensorflow_does_not_fall_back(warm_tensorflow: WarmLauncher, shm: Path, driver: dict[str, str]) -> None:
     warm_tensorflow.run(shm, 1, f"{USE_GPUS} keepstep", [1], **GIVEN_TWO | driver | DRIVER_NOT_READY, KEEPSTEP_FRAMEWORK="tensorflow")
     assert verdict_on(warm_tensorflow)[0] == "hardware"

@@ -47,7 +47,7 @@ class Script:
             os.utime(self.work / name, (self.now, self.now))
 
     def start(self, *rejected: Any, parent: Script | None = None) -> ScriptResume:
-        context: Any = SimpleNamespace(home=self.home, tmp=self.home, spec=spec())
+        context: Any = SimpleNamespace(user_folder=None, home=self.home, tmp=self.home, spec=spec())
         resume = ScriptResume(context, self.policy, PrepareFiles(1, False, rejected), Mock())
         resume.choose(lambda: str(parent.home) if parent else None, Mock())
         return resume

@@ -27,6 +27,7 @@ from workers.health.child_client import IsolatedProbe
 from workers.system.background import run_in_thread
 
 RELEASE_S = 60.0
+SHARED_RELEASE_S = 5.0
 TRAINED_AFTER_S = 300.0  # a script that reports no steps has trained if it ran this long
 ANSWER_S = 5.0  # for the driver; then the ranks start without this check
 POLL_S = 0.2
@@ -153,7 +154,9 @@ class GpuMemoryGate:
         If they did, the leak is harmless, and becomes part of the baseline. If they did not and the
         leak is still there, the node is to blame.
         """
-        deadline = time.monotonic() + RELEASE_S
+        # In place, other programs may share the GPUs. In a container, theirs looks like a leak.
+        is_shared = self._context.spec.in_place is not None
+        deadline = time.monotonic() + (SHARED_RELEASE_S if is_shared else RELEASE_S)
         failed_beside_leak = bool(self._tolerated_bytes) and not has_trained
         if has_trained:  # the job fits, so don't wait for the same memory again
             self._baseline_bytes |= self._tolerated_bytes
@@ -165,6 +168,7 @@ class GpuMemoryGate:
                     break
                 if self._closed.wait(POLL_S):
                     return
+        leaks = "" if is_shared else leaks
         remedy = "Look for the owner with nvidia-smi or amd-smi, or reset the GPU"
         if leaks and failed_beside_leak:
             raise GpuOccupied(

@@ -83,7 +83,7 @@ class LauncherLink:
         runtime: PreparedRuntime,
         config: LauncherConfig,
         env: dict[str, str],
-        stdin: int = subprocess.DEVNULL,
+        streams: tuple[int, ...] = (),
     ) -> None:
         """Start the launcher in ``config.cwd``. Raises OSError."""
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
@@ -96,6 +96,7 @@ class LauncherLink:
         files.launcher_config().touch(mode=0o600)
         files.launcher_config().write_bytes(encode_message(config))
         with theirs, open(files.launcher_output(), "ab") as log:
+            stdin, stdout, stderr = streams or (subprocess.DEVNULL, log.fileno(), log.fileno())
             self.process = subprocess.Popen(
                 runtime.command(*launcher_arguments(theirs.fileno(), files.launcher_config())),
                 pass_fds=[theirs.fileno()],
@@ -104,8 +105,8 @@ class LauncherLink:
                 env=env | {AGENT_MARK: str(os.getpid())},
                 cwd=config.cwd,
                 stdin=stdin,
-                stdout=log,
-                stderr=log,
+                stdout=stdout,
+                stderr=stderr,
                 start_new_session=True,
             )
         self._socket = ours
@@ -365,8 +366,8 @@ class LauncherClient:
         )
         variables = self._environment.prepare_launcher(runtime, cwd)
         caller = self._context.caller
-        stdin = caller.streams[0] if caller else subprocess.DEVNULL
-        self._link.start(runtime, config, variables, stdin)
+        # So ranks inherit the caller's stdin, and the user sees what preloaded libraries print.
+        self._link.start(runtime, config, variables, caller.streams if caller else ())
         self.runtime = runtime
         self.cwd = cwd
         self.variables = variables

@@ -471,6 +471,11 @@ class RankProcesses:
         """The number of bytes that the ranks of all earlier generations have printed."""
         return self._log_pump.closed_bytes
 
+    @property
+    def is_showing_output(self) -> bool:
+        """Whether a stream of `keepstep launch`, such as a pager, has yet to take some output."""
+        return self._log_pump.is_showing
+
     def list_status_pages(self) -> list[Path]:
         """Return the files of the running ranks' status pages."""
         return [

@@ -84,6 +84,7 @@ def remember_start(group: Group, now: float) -> Group:
         max(ends) if len(ends) == group.spec.world_size else None,
         is_preparing=not (has_stepped or is_ready),
         is_unprotected=bool(lacks_state) and not resumes_itself,
+        job_id=group.spec.job_id,
     )
     return group.with_protection(
         last_start=start if start.is_preparing or start.is_unprotected else None

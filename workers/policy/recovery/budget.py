@@ -22,6 +22,7 @@ from keepstep.protocol.report import ProtectionLevel, RankPhase
 from workers.contract.group_spec import GroupSpec
 from workers.contract.messages import Failure, FailureClass, Outcome, RankReport
 from workers.contract.names import short_id
+from workers.policy.diagnosis.protection import UNSEEN
 from workers.policy.diagnosis.verdict import FailureVerdict, is_secondary_failure
 from workers.policy.model.causes import OUTAGE_CAUSES, FailureCause
 from workers.policy.model.group import Group
@@ -61,6 +62,7 @@ STALLS: dict[str, str] = {
     FailureCause.HARDWARE: "had a GPU error",
 }
 RESTARTS_FORBIDDEN = "restart.enabled is false, so the script does not start again"
+RESTARTS_SPENT = "--max-restarts {} allows no further start of the script"
 
 
 class RestartRefusal(NamedTuple):
@@ -98,10 +100,10 @@ class RestartBudget:
 def _memory_advice(spec: GroupSpec) -> str:
     """Return advice on a lack of memory, to append to a refusal that has no final period."""
     requested = f"The job requests resources.memory_gb = {spec.resources.memory_gb:g} on each node"
-    return (
-        f". {requested}. Raise it and the node's limit, or use a smaller batch size, "
-        "fewer data loader workers or less prefetching"
+    more = (
+        "Allocate more memory" if spec.in_place else f"{requested}. Raise it and the node's limit"
     )
+    return f". {more}, or use a smaller batch size, fewer data loader workers or less prefetching"
 
 
 def _disk_advice(spec: GroupSpec) -> str:
@@ -163,11 +165,12 @@ def charge_failure(
         repeat_count = _count_quick_failures(failures, verdict)
     delay_s = max(pause_s, backoff_s(repeat_count))
     charged = group.with_history(failures=failures, not_before=now + delay_s)
-    if not restart.enabled:
+    if not restart.enabled or obeys_max_restarts(group, now, verdict):
         reason = Reason.BUDGET_SPENT
         if verdict.kind == FailureClass.USER:
             reason = USER_REASONS.get(verdict.cause, Reason.USER_ERROR)
-        return charged, RestartRefusal(reason, RESTARTS_FORBIDDEN)
+        explanation = explain_forbidden_restart(group)
+        return charged, RestartRefusal(reason, explanation) if explanation else None
     # With "auto", no number applies: the script gets another try as long as it makes progress.
     if verdict.kind == FailureClass.USER and restart.max_user_errors == "auto":
         return charged, _judge_user_error(group, verdict)
@@ -182,6 +185,34 @@ def charge_failure(
         return charged, None
     # The infrastructure may be to blame, so end only this attempt.
     return charged, refusal._replace(outcome=Outcome.LOST)
+
+
+def obeys_max_restarts(group: Group, now: float, verdict: FailureVerdict | None = None) -> bool:
+    """Return whether `--max-restarts` replaces the budgets, as under torchrun.
+
+    That is so in place, where a script that starts over may overwrite its results. Until its
+    protection is known, it applies only if ``verdict`` is the script's own failure.
+    """
+    report = group.protection.report
+    if group.spec.in_place is None or group.spec.restart.resume:
+        return False
+    start = group.protection.last_start
+    ran_s = (start.ended_at or now) - start.began_at if start else 0.0
+    may_be_loading = report == UNSEEN and ran_s < group.spec.timeouts.start_s
+    if report is not None and not may_be_loading:
+        return report.level is ProtectionLevel.NONE
+    if verdict is None or verdict.from_outside or verdict.cause == FailureCause.CANNOT_START:
+        return False
+    return verdict.kind != FailureClass.INFRASTRUCTURE or verdict.cause in CRASHES
+
+
+def explain_forbidden_restart(group: Group) -> str:
+    """Return why `restart.enabled` or `--max-restarts` forbids the next start; empty if neither."""
+    in_place = group.spec.in_place
+    if in_place is None or not group.spec.restart.enabled:
+        return RESTARTS_FORBIDDEN
+    restarts = group.generation.number - group.protection.requested_generation
+    return "" if restarts < in_place.restarts else RESTARTS_SPENT.format(in_place.restarts)
 
 
 def _assess_failure(group: Group, now: float, verdict: FailureVerdict) -> tuple[Failure, int]:

@@ -28,7 +28,7 @@ USER_CLASSES = (FailureClass.USER, FailureClass.OUT_OF_MEMORY)
 
 def advise_after_failure(job: Job) -> str | None:
     """Return advice that ends with the command to run, or None."""
-    if job.state is not JobState.FAILED:
+    if job.state is not JobState.FAILED or job.spec.in_place:  # in place, the user launches again
         return None
     retry = f"keepstep retry {job.id}"
     if job.reason == Reason.RUN_TIMEOUT:

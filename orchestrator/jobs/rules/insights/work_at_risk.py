@@ -73,6 +73,13 @@ def describe_cost(job: Job) -> str | None:
             return text
         advice = "" if job.spec.rehearse else ". To find out early, submit with `--rehearse`"
         return f"{text}, if it can resume. No restart has shown that yet{advice}"
+    if in_place := job.spec.in_place:
+        if not in_place.restarts:
+            return "A failure ends the job. To let the script start over, add `--max-restarts N`"
+        return (
+            f"After a failure, the script starts over, up to `--max-restarts {in_place.restarts}`. "
+            "It may overwrite its results, unless it resumes by itself"
+        )
     loss = _estimate_loss_from_start(job)
     so_far = f" and repeats {format_steps(loss.steps, loss.seconds)}" if loss else ""
     text = f"After a failure, the training starts over{so_far}, unless the script resumes by itself"

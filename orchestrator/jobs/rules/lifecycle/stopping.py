@@ -207,6 +207,7 @@ def complete_stop(decision: JobDecision, stop: Stop) -> None:
         )
         return
     text = describe_stop(job, stop, *_describe_saved_state(decision, stop))
+    request_next_start(decision)
     if job.state is not JobState.SUSPENDED:
         close_suspension(decision)  # the wait after a preemption
         decision.update_job(
@@ -214,6 +215,14 @@ def complete_stop(decision: JobDecision, stop: Stop) -> None:
         )
     lasting_stop = stop if rule.state is JobState.SUSPENDED else None
     decision.set_job_state(rule.state, rule.reason, text, stop=lasting_stop)
+
+
+def request_next_start(decision: JobDecision) -> None:
+    """Let a job that runs in place start after a stop, even if its restarts are spent."""
+    job = decision.job
+    if job.spec.in_place:
+        protection = replace(job.protection, requested_generation=job.generation + 1)
+        decision.update_job(protection=protection)
 
 
 def _describe_saved_state(decision: JobDecision, stop: Stop) -> tuple[str, ...]:

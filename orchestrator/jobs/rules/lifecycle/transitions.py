@@ -59,6 +59,7 @@ from orchestrator.jobs.rules.lifecycle.stopping import (
     end_attempt,
     enforce_limits,
     get_attempt_stop,
+    request_next_start,
 )
 from orchestrator.jobs.rules.lifecycle.unsaved_work import unsaved_remark
 from workers.contract.messages import GroupPhase, GroupReport, Outcome
@@ -458,6 +459,7 @@ def _set_next_state(decision: JobDecision) -> None:
     elif job.stop is not None:
         complete_stop(decision, job.stop)
     elif continuation is Continuation.RESUME:
+        request_next_start(decision)
         resume_job(decision, "resumed while it was being suspended; waiting for nodes")
     elif continuation is Continuation.REQUEUE:
         requeue_job(decision)

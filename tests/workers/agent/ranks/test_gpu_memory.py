@@ -16,6 +16,7 @@ from tests.workers.local_agents import LocalAgents, led, local_spec
 from workers.agent import generations
 from workers.agent.ranks import gpu_memory
 from workers.agent.ranks.gpu_memory import gpus_of_job
+from workers.contract.group_spec import InPlace
 from workers.contract.messages import FailureClass
 
 DEAD_PID = 2**22 + 1  # no process has this pid
@@ -93,6 +94,21 @@ def test_the_node_is_blamed_if_the_job_cannot_train_beside_leaked_memory(gpu: Pa
         status = agent.status()
         assert (status.generation, status.ready, status.problem_kind) == (1, False, FailureClass.INFRASTRUCTURE)
         assert "GPU 1 still holds 70.0 GB" in str(status.problem)
+
+    after_first_launch(gpu, NO_STEP, restart)
+
+
+@pytest.mark.exhaustive
+def test_in_place_the_memory_of_other_programs_is_no_fault(gpu: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(gpu_memory, "SHARED_RELEASE_S", 0)
+
+    async def restart(group: LocalAgents) -> None:
+        (agent,) = group.agents
+        agent.context.spec = replace(agent.context.spec, in_place=InPlace())
+        set_used_memory(gpu, 73, DEAD_PID, 70)
+        await group.launch()
+        await group.launch()
+        assert (agent.status().generation, list_warnings(group)) == (2, [])
 
     after_first_launch(gpu, NO_STEP, restart)
 

@@ -13,10 +13,12 @@ from keepstep.protocol.rank_config import read_environment
 from keepstep.protocol.report import Source
 from keepstep.system.accelerators.vendors import listed_gpus
 from tests.workers.make import GENERATION, NO_RESTORE, order, spec
-from workers.agent.ranks.rank_environment import launcher_environment, rank_environment
+from workers.agent.ranks.rank_environment import in_place_environment, launcher_environment, rank_environment
 from workers.contract.agent_messages import LaunchOrder, RestoreOrder
+from workers.contract.group_spec import InPlace
 from workers.contract.messages import Origin
 from workers.system.network import find_interface
+from workers.system.processes import CLUSTER_MARK
 
 TORCHRUN = {
     "RANK": "3",
@@ -252,3 +254,30 @@ def test_programs_of_the_interpreters_environment_are_found() -> None:
 @pytest.mark.parametrize(("storage", "gpus", "cached"), [("/shared", 2, True), ("s3://bucket", 0, True), ("s3://bucket", 2, False)])
 def test_gpu_nodes_get_a_compilation_cache_only_if_they_share_it(storage: str, gpus: int, cached: bool) -> None:
     assert ("KEEPSTEP_CACHE_DIR" in rank_env(storage_url=storage, gpus_per_node=gpus)) == cached
+
+
+def in_place_env(given: dict[str, str], **changes: Any) -> dict[str, str]:
+    agent = {"CUDA_VISIBLE_DEVICES": "0", "RAY_JOB_ID": "1", CLUSTER_MARK: "ours"}
+    return in_place_environment(agent, given, spec(in_place=InPlace(), **changes), "job-x.1.1", None)
+
+
+@pytest.mark.parametrize(
+    "name", ["CUDA_VISIBLE_DEVICES", "CUDA_DEVICE_ORDER", "PATH", "TMPDIR", "RAY_JOB_ID", "KEEPSTEP_CALLBACKS", "OMP_NUM_THREADS"]
+)
+def test_in_place_a_variable_stays_as_given_or_unset(name: str) -> None:
+    assert in_place_env({name: "3,1"}, processes_per_node=2)[name] == "3,1"
+    assert name not in in_place_env({}, processes_per_node=1)
+
+
+def test_in_place_several_ranks_get_one_thread_each() -> None:
+    assert in_place_env({}, processes_per_node=2)["OMP_NUM_THREADS"] == "1"
+
+
+def test_in_place_stale_variables_of_the_caller_do_not_win() -> None:
+    env = in_place_env({"RANK": "5", "MASTER_ADDR": "pod-0", CLUSTER_MARK: "theirs"})
+    assert (env.get("RANK"), env.get("MASTER_ADDR"), env[CLUSTER_MARK]) == (None, None, "ours")
+
+
+def test_in_place_ranks_get_only_what_torchrun_would_set() -> None:
+    env = rank_env(in_place=InPlace(restarts=3))
+    assert (env.get("ACCELERATE_USE_CPU"), env["TORCHELASTIC_MAX_RESTARTS"]) == (None, "3")
