@@ -1,6 +1,7 @@
 """An interpreter without the package xxhash gets the same checksums."""
 
 import ctypes
+from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
 
@@ -31,3 +32,9 @@ def test_pieces_after_a_reset_give_the_checksum_of_the_whole() -> None:
 def test_a_library_from_before_the_final_xxh3_is_not_used(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ctypes, "CDLL", lambda _: Mock(XXH_versionNumber=lambda: 703))
     assert xxh3.load_system_library.__wrapped__() is None
+
+
+def test_the_extension_of_the_package_serves_as_the_library(monkeypatch: pytest.MonkeyPatch) -> None:
+    library = xxh3.load_extension(Path(xxhash.__file__).parents[1])
+    monkeypatch.setattr(xxh3, "_load_library", lambda: library)
+    assert xxh3.CtypesXxh3(DATA).digest() == xxhash.xxh3_64_digest(DATA)
