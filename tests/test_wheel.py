@@ -16,6 +16,7 @@ from packaging.utils import canonicalize_name
 from keepstep.cli.main import SERVER_COMMANDS
 from keepstep.frameworks.registry import SUPPORTED, TESTED, find_untested_libraries
 from keepstep.frameworks.site.sitecustomize import PATH_LINE
+from keepstep.run.api import NOTHING_SAVED
 
 pytestmark = pytest.mark.slow
 
@@ -95,7 +96,7 @@ def test_the_light_package_stays_light(wheels: Path) -> None:
 def test_the_light_package_trains_and_has_the_commands_of_the_client(wheels: Path, light: Path) -> None:
     path = [wheels / "keepstep", light]
     script = "import keepstep; run = keepstep.start(); run.restore(data=keepstep.data.Batches(8, 2)); run.step(); print(run.steps)"
-    assert python(path, f"{script}; import keepstep.client.submission.job_file, keepstep.cli.spec_overrides") == "1\n"
+    assert python(path, f"{script}; import keepstep.client.submission.job_file, keepstep.cli.spec_overrides") == f"1\n{NOTHING_SAVED}\n"
     assert "submit" in python(path, MAIN, "--help")
     assert "Install keepstep[server]" in python(path, MAIN, "up", code=2)
 

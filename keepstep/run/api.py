@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import atexit
 import multiprocessing
+import os
 import sys
 import threading
 import time
@@ -56,6 +57,10 @@ LAST_STEP_CHANGED = (
     "Step {step} is not saved, because the script changed the weights after it. "
     "The final checkpoint has an older step. "
     "To save the last one, call `run.save_last_step()` right after your loop"
+)
+NOTHING_SAVED = (
+    "keepstep: This script runs outside of a job, so nothing is saved. "
+    "To save and resume, start it with `keepstep launch`"
 )
 _printed_version_warnings: set[str] = set()
 
@@ -181,6 +186,10 @@ class Run:
         # Treat the caller as the user's code, even if it is an installed package.
         adopt_calling_package()
         self._check_restore(parts, elastic)
+        # A job's second process has no ``config.shm`` either, and has said why it saves nothing.
+        is_in_job = self.config.shm or os.environ.get("KEEPSTEP_SHM")
+        if not is_in_job and self.rank == 0 and not self._has_restored:
+            print(NOTHING_SAVED, file=sys.stderr, flush=True)
         # The script may have reset a reused part for the next training. Saving the previous
         # training's last step now would then store the wrong state.
         reuses_parts = self.training is not None and self.training.shares_objects_with(parts)

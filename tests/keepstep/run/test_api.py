@@ -21,7 +21,7 @@ from keepstep.data import Batches
 from keepstep.frameworks.base import PlainAdapter
 from keepstep.protocol.rank_config import read_environment
 from keepstep.protocol.status_page import StatusPage
-from keepstep.run.api import Run
+from keepstep.run.api import NOTHING_SAVED, Run
 from keepstep.snapshot.slots import list_snapshots
 from keepstep.state.tree import StateError
 from tests.keepstep.local_runs import newest_step, plain_run, resumed_run
@@ -282,3 +282,24 @@ def test_the_next_stage_frees_the_parts_without_the_garbage_collector(shm: Path)
         assert freed() is None
     finally:
         gc.enable()
+
+
+def test_outside_of_a_job_restore_says_once_that_nothing_is_saved(capsys: pytest.CaptureFixture[str]) -> None:
+    run = plain_run(None)
+    run.restore(first=np.zeros(1))
+    run.step()
+    run.restore(second=np.zeros(1))
+    assert capsys.readouterr() == ("", f"{NOTHING_SAVED}\n")
+
+
+def test_other_ranks_do_not_repeat_that_nothing_is_saved(capsys: pytest.CaptureFixture[str]) -> None:
+    plain_run(None, RANK="1", WORLD_SIZE="2").restore(weights=np.zeros(1))
+    assert capsys.readouterr().err == ""
+
+
+def test_a_jobs_second_process_is_not_sent_to_launch(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setenv("KEEPSTEP_SHM", str(tmp_path))
+    plain_run(None).restore(weights=np.zeros(1))
+    assert NOTHING_SAVED not in capsys.readouterr().err
