@@ -7,6 +7,7 @@ import linecache
 import os
 import re
 import sys
+from collections.abc import Mapping
 from functools import lru_cache
 from pathlib import Path
 from types import CodeType, FrameType, FunctionType
@@ -174,6 +175,20 @@ def is_called_from(modules: tuple[str, ...]) -> bool:
     while frame and not str(frame.f_globals.get("__name__")).startswith(modules):
         frame = frame.f_back
     return frame is not None
+
+
+def is_called_by_script(behind: str) -> bool:
+    """Return whether the user's own code has called the function of ``os`` that is running.
+
+    ``behind`` is the module that watches this function, and calls us.
+    """
+    skipped = (behind, "os", "posixpath", Mapping.__module__)
+    frame = sys._getframe(1)
+    while frame.f_back and frame.f_globals.get("__name__") in skipped:
+        frame = frame.f_back
+    # torch.compile does not say whose code it traces. Most of that is the user's.
+    is_traced = frame.f_code.co_name == "invoke_and_store_as_constant"
+    return is_traced or not is_installed(frame.f_code.co_filename)
 
 
 def _copy_locals(frame: FrameType) -> dict[str, Any] | None:

@@ -11,8 +11,13 @@ IMPORT_ORDER = LibraryPatch(
 )
 VARIABLE_READS = LibraryPatch(
     "python.variable_reads",
-    "see which variables and arguments a library reads at import",
+    "see which variables and arguments a script or a library reads",
     {"environ": "__getitem__ __iter__", "sys": "argv"},
+)
+SCRIPT_INPUTS = LibraryPatch(
+    "python.script_inputs",
+    "see which modules a script imports under `keepstep launch`, and which files it overwrites",
+    {"SourceFileLoader": "get_code", "io": "open", "builtins": "open", "os": "rename replace"},
 )
 # The public ``run_module`` runs the code in another namespace than ``__main__``, and takes it away
 # before exit handlers run.

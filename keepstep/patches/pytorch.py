@@ -41,6 +41,11 @@ PRELOADING = LibraryPatch(
     "import torch before it forks ranks",
     {"torch/__init__.py": "_dynamo _inductor", "torch/cuda/__init__.py": "_is_in_bad_fork"},
 )
+UNTRACED_CALLS = LibraryPatch(
+    "torch.untraced_calls",
+    "see the variables that compiled code reads, without a graph break",
+    {"torch/_dynamo/variables/functions.py": "_dynamo_marked_constant"},
+)
 
 # -- joining
 

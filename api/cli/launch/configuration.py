@@ -1,10 +1,53 @@
-"""Remembers the code and configuration of a run, and finds what has changed since."""
+"""Remembers the code and configuration of a run, and finds what has changed since.
 
-import hashlib
+A false alarm costs as much as a miss: a finished run would train again and overwrite its result.
+Call both functions in the user's folder.
+"""
+
+import os
+import re
+import time
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from hashlib import sha256
+from itertools import filterfalse
 from pathlib import Path
 
+from keepstep.client.run_folders import LEASE_S, RECORD, RunFolder
+from keepstep.common.script_inputs import (
+    FILE,
+    MAX_HASHED_BYTES,
+    OUTPUT,
+    START,
+    VARIABLE,
+    InputLog,
+    encode_entry,
+    find_named_files,
+    hash_file,
+    is_handwritten,
+)
+from keepstep.common.secrets import find_secrets
 from keepstep.frameworks.site.sitecustomize import READS_VARIABLE
+from keepstep.protocol.node_files import write_atomically
+
+LOG = "inputs.jsonl"
+ARGUMENTS = "the arguments"
+# These differ by allocation, node or login, or a launcher sets them.
+_INCIDENTAL_VARIABLE = re.compile(
+    r"""(KEEPSTEP|SLURMD?|SBATCH|SRUN|SALLOC|PBS|LSB|LSF|SGE|PMIX?|OMPI|MPI|MV2|PET|TORCHELASTIC
+        |KUBERNETES|JOBSET|SKYPILOT|DSTACK|RAY|NCCL|GLOO|UCX|SSH|XDG|DBUS|LC|TMUX|VSCODE|CONDA|LMOD
+        |BASH|MASTER|POD)_.*
+    | _.* | .*_(SERVICE_HOST|SERVICE_PORT|VISIBLE_DEVICES|SOCKET_IFNAME|CACHE_DIR)
+    | ((LOCAL|GROUP|ROLE|NODE|GLOBAL|MACHINE)_)?(RANK|WORLD_SIZE) | ROLE_NAME
+    | JOB_(ID|COMPLETION_INDEX) | (.*_)?NODE_?(NAME|IP|LIST)S? | (HEAD|MAIN)_(NODE|PROCESS_.*)
+    | RDZV_.* | GPU_DEVICE_ORDINAL | ZE_AFFINITY_MASK
+    | (OMP|MKL|OPENBLAS)_NUM_THREADS | HOST(NAME)? | TMP(DIR)? | (OLD)?PWD | HOME | USER
+    | LOGNAME | SHELL | SHLVL | TERM | TMUX | STY | DISPLAY | COLUMNS | LINES | KRB5CCNAME
+    | (LD_LIBRARY_|PYTHON|MODULE)?PATH | VIRTUAL_ENV | (?i:(https?|no)_proxy)""",
+    re.VERBOSE,
+)
+_REFERENCE = re.compile(r"\$\{?(?:(?:oc\.)?env:\s*)?([A-Za-z_]\w*)", re.ASCII)
+_AT_REST = ("SUCCEEDED", "FAILED", "CANCELLED", "SUSPENDED")
 
 
 def remember_configuration(
@@ -12,19 +55,77 @@ def remember_configuration(
 ) -> dict[str, str]:
     """Make the present state the baseline, and return the variables that the ranks need.
 
-    Call it in the user's folder. ``is_new``: forget what the run's earlier jobs have read.
+    ``is_new``: forget what the run's earlier jobs have read.
     """
-    folder = run_path.absolute() / "configuration"
-    folder.mkdir(parents=True, exist_ok=True)
-    (folder / "command").write_text(_hash_words(command))
-    return {READS_VARIABLE: str(folder)}
+    log = InputLog(run_path.absolute() / LOG)
+    entries = {} if is_new else log.entries
+    files = [*map(os.path.relpath, find_named_files(command))]
+    files += [name for kind, name in entries if kind == FILE]
+    entries |= {(FILE, name): hash_file(name) for name in files}
+    entries[START, "folder"] = os.getcwd()
+    entries[START, "time"] = time.time()
+    entries[START, "settings"] = _hash_settings(command, variables)
+    run_path.mkdir(parents=True, exist_ok=True)
+    lines = b"".join(encode_entry(*key, value) for key, value in entries.items())
+    write_atomically(log.path, lines, mode=0o600, fsync=True)
+    return {READS_VARIABLE: str(log.path)}
 
 
 def list_changes(run_path: Path, command: Sequence[str], variables: Mapping[str, str]) -> list[str]:
-    """Return short names of what differs from the baseline, such as `model.py` or `$LR`."""
-    path = run_path / "configuration" / "command"
-    return ["the arguments"] if path.exists() and path.read_text() != _hash_words(command) else []
+    """Return short names of what differs from the baseline, such as `model.py` or `$LR`.
+
+    Call it before this launch writes a ``JobRecord``.
+    """
+    log = InputLog(run_path / LOG)
+    if not log.entries:
+        return []
+    start = log.select(START)
+    changes = []
+    names = {*log.select(VARIABLE), *_REFERENCE.findall(" ".join(command))}
+    for file, baseline in sorted(log.select(FILE).items()):
+        current = hash_file(file)
+        # A file that is gone was temporary, or is on another node.
+        if baseline and current and (OUTPUT, file) not in log.entries:
+            names.update(_find_references(file))
+            if current != baseline and not _may_be_output(file, run_path, start["time"]):
+                changes.append(file)
+    settings = _hash_settings(command, variables)
+    for name in (ARGUMENTS, *(f"${name}" for name in sorted(names))):
+        if {*start["settings"].get(name, ["unset"])}.isdisjoint(settings.get(name, ["unset"])):
+            changes.append(name)
+    return changes
 
 
-def _hash_words(words: Sequence[str]) -> str:
-    return hashlib.sha256(repr(list(words)).encode()).hexdigest()
+def _may_be_output(file: str, run_path: Path, started_at: float) -> bool:
+    """Whether the run may have written a changed file, but was killed before it recorded that."""
+    records = RunFolder(run_path).read_records()
+    if is_handwritten(file) or not records:
+        return False
+    job = records[-1].job
+    last_seen_at = (run_path / "jobs" / job["id"] / RECORD).stat().st_mtime
+    ended_at = last_seen_at if job["state"] in _AT_REST else last_seen_at + LEASE_S
+    # A file that was moved here keeps its old time. The file server's clock may be behind ours.
+    return started_at - LEASE_S <= os.path.getmtime(file) <= ended_at
+
+
+def _find_references(file: str) -> list[str]:
+    """Return the variables that a shell script or a configuration file refers to."""
+    with suppress(OSError):
+        is_readable = is_handwritten(file) and os.path.getsize(file) <= MAX_HASHED_BYTES
+        if is_readable and not file.endswith(".py"):
+            return _REFERENCE.findall(Path(file).read_text(errors="replace"))
+    return []
+
+
+def _hash_settings(command: Sequence[str], variables: Mapping[str, str]) -> dict[str, list[str]]:
+    """Return two hashes by the name of a change: of the value, and of that without Slurm's job id.
+
+    Secrets are left out: a new token changes no result, and a hash can give away a password.
+    """
+    names = filterfalse(_INCIDENTAL_VARIABLE.fullmatch, variables.keys() - find_secrets(variables))
+    values = {f"${name}": variables[name] for name in names} | {ARGUMENTS: "\0".join(command)}
+    job_id = re.compile(rf"(?<!\d){re.escape(variables.get('SLURM_JOB_ID', '#'))}(?!\d)")
+    return {
+        name: [sha256(os.fsencode(text)).hexdigest() for text in (value, job_id.sub("#", value))]
+        for name, value in values.items()
+    }

@@ -12,6 +12,7 @@ from importlib.machinery import EXTENSION_SUFFIXES, ModuleSpec, PathFinder, Sour
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
+    from collections.abc import Sequence
     from typing import Any
 
 FOLDER = os.path.dirname(os.path.abspath(__file__))
@@ -19,7 +20,7 @@ CALLBACKS_VARIABLE = "KEEPSTEP_CALLBACKS"  # "0": no trainer gets KeepStep's cal
 FOLDER_VARIABLE = "KEEPSTEP_SITE"
 JOB_VARIABLE = "KEEPSTEP_JOB_ID"
 PYTHON_VARIABLE = "KEEPSTEP_PYTHON"  # the job's own interpreter
-# Only `keepstep launch` sets this. It names the folder for the record of what the script reads.
+# Only `keepstep launch` sets this. It names the log of what the script depends on.
 READS_VARIABLE = "KEEPSTEP_READS"
 SEED_VARIABLE = "KEEPSTEP_SEED"
 # The packages that a rank needs. Each variable has the ABI tag of the job's own interpreter, a
@@ -114,8 +115,15 @@ from keepstep.run.step_down import step_down
 step_down(ProtectionReport(ProtectionLevel.NONE, *sys.argv[1:]))"""
 
 
-def install_hooks() -> None:
-    """Hook and seed the libraries that are loaded now, and the others after their import."""
+def install_hooks(arguments: "Sequence[str]" = ()) -> None:
+    """Hook and seed the libraries that are loaded now, and the others after their import.
+
+    ``arguments``: those of a new interpreter. A shell script may have chosen them.
+    """
+    is_recorded = READS_VARIABLE in os.environ and os.environ.get("KEEPSTEP_RANK") == "0"
+    if is_recorded and sys.version_info >= _OLDEST_PYTHON:
+        inputs = import_module("keepstep.common.script_inputs")
+        inputs.record_inputs(os.environ[READS_VARIABLE], arguments)
     atexit.register(_report_crash)
     loaded = [name for name in _WATCHED if sys.modules.get(name)]
     sys.meta_path.insert(0, _LibraryFinder())
@@ -158,7 +166,7 @@ def _run_hook(hook: LibraryHook, library: "Any") -> None:
     # The remedy depends on how far we get.
     remedy = "Run the script with Python 3.10 or newer, and install numpy and xxhash there"
     try:
-        _check_interpreter()
+        _check_interpreter(takes_snapshots=bool(hook.trains))
         remedy = "Use a version of the library that KeepStep supports"
         module, _, function = hook.target.partition(":")
         hook_module = import_module(module)
@@ -175,13 +183,15 @@ def _run_hook(hook: LibraryHook, library: "Any") -> None:
             print(f"keepstep: {reason}. {remedy}", file=sys.stderr, flush=True)
 
 
-def _check_interpreter() -> None:
+def _check_interpreter(takes_snapshots: bool) -> None:
     """Raise ImportError if KeepStep cannot run here.
 
     Callbacks load when training begins, which is too late to find that out.
     """
     if sys.version_info < _OLDEST_PYTHON:
         raise ImportError(f"Python {sys.version.split()[0]} is too old")
+    if not takes_snapshots:
+        return
     if "numpy" not in sys.modules and import_module("importlib.util").find_spec("numpy") is None:
         raise ImportError("No module named numpy")
     import_module("keepstep.system.xxh3")
@@ -286,7 +296,7 @@ if __name__ == "sitecustomize":
     if READS_VARIABLE in os.environ:  # the user's Python may have another version of KeepStep
         sys.meta_path.insert(0, _KeepStepFinder("keepstep"))
     import_module("keepstep_shell").watch_program()
-    install_hooks()
+    install_hooks(getattr(sys, "orig_argv", ()))
     sys.path[:] = [entry for entry in sys.path if entry != FOLDER]
     del sys.modules[__name__]
     # Import the sitecustomize that this file hides. Python ignores the error if there is none.

@@ -17,6 +17,7 @@ from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from typing import Any, TypeVar
 
+from keepstep.common.script_inputs import watch_environment
 from keepstep.patches.launching import (
     JAX_STARTED,
     TENSORFLOW_STARTED,
@@ -63,22 +64,6 @@ def record_environment_reads() -> Iterator[set[str]]:
     A read of the program's arguments appears as ARGV.
     """
     read_names: set[str] = set()
-    environ_class: Any = type(os.environ)
-    original_iter = environ_class.__iter__
-    original_getitem = environ_class.__getitem__
-    # A copy of all variables is mostly for a subprocess, so it does not count as a read. It looks
-    # up the very objects that the iteration has created for the names.
-    listed_names_by_id: dict[int, str | bytes] = {}
-
-    def recording_iter(environ: object) -> Iterator[str | bytes]:
-        for name in original_iter(environ):
-            listed_names_by_id[id(name)] = name
-            yield name
-
-    def recording_getitem(environ: object, name: str | bytes) -> object:
-        if id(name) not in listed_names_by_id:
-            read_names.add(os.fsdecode(name))
-        return original_getitem(environ, name)
 
     class RecordingArgv(list[str]):
         def __getitem__(self, index: Any) -> Any:
@@ -90,9 +75,7 @@ def record_environment_reads() -> Iterator[set[str]]:
     # ``with`` block.
     VARIABLE_READS.replace(sys, argv=RecordingArgv(sys.argv))
     try:
-        with VARIABLE_READS.replace(
-            environ_class, __getitem__=recording_getitem, __iter__=recording_iter
-        ):
+        with watch_environment(read_names.add):
             yield read_names
     finally:
         sys.argv = sys.argv.copy()  # a plain list again, with the import's changes

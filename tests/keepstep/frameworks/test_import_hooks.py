@@ -66,3 +66,9 @@ def test_a_script_runs_although_the_adapter_cannot_load(tmp_path: Path, site: Pa
     log = run_rank(tmp_path, "import torch; print('trained')", "python", "case.py", framework="pytorch")
     assert "KeepStep cannot count steps" in log
     assert log.endswith("trained\n")
+
+
+@pytest.mark.usefixtures("site")
+def test_a_hook_without_a_callback_needs_no_numpy(tmp_path: Path) -> None:
+    log = run_rank(tmp_path, "import torch", "env", OTHER_VERSION, f"{tmp_path}/other/bin/python", "case.py")
+    assert "numpy" not in log

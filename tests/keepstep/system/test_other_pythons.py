@@ -1,16 +1,22 @@
 """A job's command may start any supported Python, which has NumPy but neither KeepStep nor xxhash."""
 
 import asyncio
+import shutil
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
+import xxhash
 from uv import find_uv_bin
 
+import keepstep
+from keepstep.frameworks.site.sitecustomize import READS_VARIABLE
+from keepstep.launcher import launcher
 from keepstep.system.xxh3 import LIBRARY, load_system_library
 from tests.keepstep.local_runs import newest_step
 from tests.workers.local_ranks import ranked
+from workers.preparation.runtime import PreparedRuntime
 
 pytestmark = pytest.mark.exhaustive
 NODE_VERSION = f"3.{sys.version_info.minor}"
@@ -61,3 +67,49 @@ def test_the_nodes_version_needs_no_library(python: Path, tmp_path: Path) -> Non
 @pytest.mark.parametrize("python", OTHER_VERSIONS, indirect=True)
 def test_without_the_library_the_error_names_the_package(python: Path, tmp_path: Path) -> None:
     assert f"KeepStep needs the package xxhash in {python}" in train(tmp_path, python, has_library=False)
+
+
+@pytest.fixture
+def installed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Start launchers from a folder like that of `uv tool install`."""
+    for package in (keepstep, xxhash):
+        shutil.copytree(package.__path__[0], tmp_path / "tool" / package.__name__)
+    (tmp_path / "tool/other_package.py").touch()
+    monkeypatch.setattr(launcher, "START_SCRIPT", str(tmp_path / "tool/keepstep/launcher/start.py"))
+
+
+SPAWNS = f"""
+import importlib.util, multiprocessing
+from keepstep.data import Batches
+assert not importlib.util.find_spec("other_package")
+if __name__ == "__main__":
+    child = multiprocessing.get_context("spawn").Process()
+    child.start(), child.join()
+    assert child.exitcode == 0
+    exec({SCRIPT!r})
+"""
+
+
+@pytest.mark.usefixtures("installed")
+@pytest.mark.parametrize("python", ["3.10", "3.12", "3.15"], indirect=True)
+@pytest.mark.parametrize("command", ["python", "python -B", "env {}"], ids=["fork", "cold", "below another program"])
+def test_the_users_python_gets_only_our_keepstep_and_needs_no_library(python: Path, tmp_path: Path, command: str) -> None:
+    (tmp_path / LIBRARY).touch()
+    (tmp_path / "older/keepstep").mkdir(parents=True)
+    (tmp_path / "older/keepstep/__init__.py").write_text("raise SystemExit('the older one')")
+    variables = {"LD_LIBRARY_PATH": str(tmp_path), "PYTHONPATH": str(tmp_path / "older"), READS_VARIABLE: "none"}
+
+    async def case() -> str:
+        words = (*command.format(python).split(), "case.py")
+        async with ranked(tmp_path, SPAWNS, runtime=PreparedRuntime(python=str(python)), command=words, env=variables) as one:
+            await one.all_ended()
+            return one.log(0)
+
+    assert asyncio.run(case()) == ""
+    assert newest_step(tmp_path / "shm") == 1
+
+
+@pytest.mark.parametrize("python", ["3.9"], indirect=True)
+def test_a_python_that_is_too_old_says_so(python: Path) -> None:
+    done = subprocess.run([python, launcher.START_SCRIPT], capture_output=True, text=True, check=False)
+    assert "but KeepStep needs 3.10 or newer" in done.stderr

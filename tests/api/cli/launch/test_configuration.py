@@ -1,0 +1,255 @@
+"""A run has changed if its code or configuration has, and for no other reason."""
+
+import asyncio
+import os
+import subprocess
+import sys
+import time
+from pathlib import Path
+
+import pytest
+
+from api.cli.launch.configuration import LOG, list_changes, remember_configuration
+from keepstep.client.run_folders import JobRecord, RunFolder
+from keepstep.common.script_inputs import MAX_HASHED_BYTES
+from keepstep.frameworks.site.sitecustomize import FOLDER
+from tests.workers.local_ranks import ranked
+
+RUN = Path(".keepstep/train")
+KILL = "; os.kill(os.getpid(), 9)"
+
+
+class Project:
+    """The current folder, in which a new interpreter runs as rank 0."""
+
+    def __init__(self) -> None:
+        self.command = ["python", "train.py"]
+
+    def launch(self, script: str = "", *arguments: str, is_new: bool = True, rank: int = 0, **variables: str) -> None:
+        Path("train.py").write_text(f"import os, sys, pathlib\n{script}")
+        self.command += arguments
+        added = remember_configuration(RUN, self.command, variables, is_new)
+        path = f"{Path(sys.executable).parent}:/usr/bin:/bin"
+        code = subprocess.call(self.command, env={"PYTHONPATH": FOLDER, "KEEPSTEP_RANK": str(rank), "PATH": path} | variables | added)
+        assert code == (-9 if KILL in script else 0)
+        job = {"id": "job-1", "created_at": "", "state": "RUNNING" if code else "SUCCEEDED"}
+        RunFolder(RUN).write_record(JobRecord(job, not code, "", 0))
+
+    def changes(self, **variables: str) -> list[str]:
+        return list_changes(RUN, self.command, variables)
+
+
+def edit(name: str, text: str = "# edited", after_s: float = 1) -> None:
+    Path(name).write_text(text)
+    os.utime(name, (time.time() + after_s,) * 2)
+
+
+@pytest.fixture
+def project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Project:
+    (tmp_path / "work").mkdir()
+    monkeypatch.chdir(tmp_path / "work")
+    for name in ("model.py", "unused.py", "a.yaml", "data.bin"):
+        Path(name).write_text("# first")
+    return Project()
+
+
+def test_a_run_that_never_started_has_no_changes(project: Project) -> None:
+    assert project.changes() == []
+
+
+def test_other_arguments_are_a_change(project: Project) -> None:
+    project.launch("", "--lr", "1")
+    assert list_changes(RUN, ["python", "train.py", "--lr 1"], {}) == ["the arguments"]
+
+
+def test_the_script_and_its_imported_modules_count_even_after_a_kill(project: Project) -> None:
+    project.launch(f"__import__('mod' + 'el'); import csv, packaging{KILL}")
+    for name in ("train.py", "model.py", "unused.py"):
+        edit(name)
+    assert project.changes() == ["model.py", "train.py"]
+    assert "csv" not in (RUN / LOG).read_text()
+
+
+@pytest.mark.parametrize("word", ["a.yaml", "--config=a.yaml", "key=b.yaml,a.yaml", "@a.yaml"])
+def test_a_named_file_counts_even_if_it_was_edited_during_the_run(project: Project, word: str) -> None:
+    project.command.append(word)
+    remember_configuration(RUN, project.command, {}, is_new=True)
+    edit("a.yaml", after_s=0)
+    RunFolder(RUN).write_record(JobRecord({"id": "job-1", "created_at": "", "state": "RUNNING"}, False, "", 0))
+    assert project.changes() == ["a.yaml"]
+
+
+@pytest.mark.parametrize("after_s", [1, -3600], ids=["edited", "moved here"])
+def test_other_data_is_a_change(project: Project, after_s: float) -> None:
+    project.launch("open('data.bin').read()", "data.bin")
+    edit("data.bin", after_s=after_s)
+    assert project.changes() == ["data.bin"]
+
+
+def test_a_large_file_counts_by_its_size_and_time(project: Project) -> None:
+    os.truncate("data.bin", MAX_HASHED_BYTES + 1)
+    project.launch("", "data.bin")
+    assert project.changes() == []
+    os.utime("data.bin", (time.time() + 5,) * 2)
+    assert project.changes() == ["data.bin"]
+
+
+def test_a_touch_a_folder_and_a_removed_module_are_no_change(project: Project) -> None:
+    project.launch("import model, unused", "a.yaml", "data.bin", ".")
+    for name in ("model.py", "a.yaml", "data.bin"):
+        edit(name, "# first")
+    Path("unused.py").unlink()
+    assert project.changes() == []
+
+
+def test_a_copy_of_the_folder_is_compared_by_its_own_files(project: Project, tmp_path: Path) -> None:
+    project.launch("import model")
+    subprocess.run(["cp", "-r", ".", tmp_path / "copy"], check=True)
+    os.chdir(tmp_path / "copy")
+    edit("model.py")
+    assert project.changes() == ["model.py"]
+
+
+NATIVE_WRITE = "os.write(os.open(sys.argv[1], os.O_WRONLY), b'new')"
+
+
+@pytest.mark.parametrize(
+    ("name", "script"),
+    [
+        ("a.yaml", f"open(sys.argv[1]).read(); print('new', file=open(sys.argv[1], mode='a'), flush=True){KILL}"),
+        ("a.yaml", f"pathlib.Path(sys.argv[1]).write_text('new'){KILL}"),
+        ("a.yaml", f"pathlib.Path('draft').write_text('new'); os.replace('draft', sys.argv[1]){KILL}"),
+        ("data.bin", f"open(sys.argv[1]).read(); {NATIVE_WRITE}{KILL}"),
+        ("new.json", "os.system('echo new > new.json')"),
+    ],
+    ids=["appended", "overwritten", "replaced", "by native code", "created"],
+)
+def test_a_named_file_that_the_run_writes_is_no_change(project: Project, name: str, script: str) -> None:
+    project.launch(script, name)
+    assert project.changes() == []
+
+
+def test_an_output_stays_one_after_the_run(project: Project) -> None:
+    project.launch(NATIVE_WRITE, "data.bin")
+    edit("data.bin")
+    assert project.changes() == []
+
+
+def test_the_builtins_that_we_watch_work_as_before(project: Project) -> None:
+    script = """
+import pickle
+class Reader:
+    opener = open
+assert Reader().opener(file='a.yaml').read() == '# first'
+assert pickle.loads(pickle.dumps([open, os.rename])) == [open, os.rename]
+open(os.dup(1), 'w').close()
+"""
+    project.launch(script, "a.yaml")
+
+
+READS = "os.getenv('UNSET'), os.environ['L' + 'R'], 'FLAG' in os.environ, os.path.expandvars('$DATA'), os.environ.get('N')"
+
+
+def test_the_variables_that_the_script_reads_count_even_after_a_kill(project: Project) -> None:
+    project.launch(f"os.environ.copy(); {READS}{KILL}", LR="1", FLAG="1", DATA="1", N="1", UNREAD="1")
+    assert project.changes(UNSET="2", LR="2", DATA="2", N="2", UNREAD="2") == ["$DATA", "$FLAG", "$LR", "$N", "$UNSET"]
+
+
+def test_a_variable_that_only_a_library_reads_is_no_change(project: Project) -> None:
+    project.launch("import gettext; gettext.find('none')", LANGUAGE="en")
+    assert project.changes(LANGUAGE="de") == []
+
+
+def test_variables_of_the_allocation_and_secrets_are_no_change(project: Project) -> None:
+    names = [
+        "SLURM_NODELIST",
+        "MASTER_PORT",
+        "PET_NNODES",
+        "CUDA_VISIBLE_DEVICES",
+        "HOSTNAME",
+        "TMPDIR",
+        "SSH_TTY",
+        "KEEPSTEP_X",
+        "HF_TOKEN",
+    ]
+    project.launch(f"[os.getenv(name) for name in {names}]", **dict.fromkeys(names, "1"))
+    assert project.changes(**dict.fromkeys(names, "2")) == []
+
+
+def test_a_batch_job_may_put_its_id_into_values(project: Project) -> None:
+    project.launch("os.getenv('OUT'), os.getenv('STEPS')", "logs/100", SLURM_JOB_ID="100", OUT="out-100", STEPS="100")
+    assert list_changes(RUN, ["python", "train.py", "logs/101"], {"SLURM_JOB_ID": "101", "OUT": "out-101", "STEPS": "100"}) == []
+
+
+def test_no_value_is_stored(project: Project) -> None:
+    project.launch("os.getenv('LR')", "--word=confidential", LR="confidential")
+    assert "confidential" not in (RUN / LOG).read_text()
+
+
+def test_a_shell_script_counts_with_what_it_names_and_refers_to(project: Project) -> None:
+    Path("run.sh").write_text('python train.py --config a.yaml --lr "${LR:-1}" $EXTRA')
+    Path("a.yaml").write_text("seed: ${oc.env:SEED,0}")
+    project.command = ["bash", "run.sh"]
+    project.launch("import model")
+    edit("model.py")
+    assert project.changes(LR="2", EXTRA="2", SEED="2", OTHER="2") == ["model.py", "$EXTRA", "$LR", "$SEED"]
+
+
+def test_a_resume_sets_a_new_baseline_and_keeps_what_was_read(project: Project) -> None:
+    project.launch("import model; os.getenv('LR')")
+    edit("model.py")
+    project.launch(is_new=False, LR="2")
+    assert project.changes(LR="2") == []
+    edit("model.py", "# again")
+    assert project.changes() == ["model.py", "$LR"]
+
+
+@pytest.mark.parametrize("rank", [0, 1])
+def test_a_new_job_forgets_what_was_read_and_only_rank_0_records(project: Project, rank: int) -> None:
+    project.launch("os.getenv('OLD')")
+    project.launch("os.getenv('NEW')", rank=rank)
+    assert project.changes(OLD="2", NEW="2") == (["$NEW"] if rank == 0 else [])
+
+
+def test_a_line_that_was_cut_off_hides_no_other(project: Project) -> None:
+    project.launch(f"open('{RUN / LOG}', 'a').write('\\n[\"vari'); os.getenv('LR')")
+    assert project.changes(LR="2") == ["$LR"]
+
+
+@pytest.mark.slow
+def test_a_fork_of_the_launcher_records(project: Project, tmp_path: Path) -> None:
+    async def case() -> None:
+        added = remember_configuration(RUN, project.command, {}, is_new=True)
+        async with ranked(tmp_path, "import os, model; os.getenv('LR')", env=added) as one:
+            await one.all_ended()
+
+    asyncio.run(case())
+    edit("model.py")
+    assert project.changes(LR="2") == ["model.py", "$LR"]
+
+
+COMPILES = """
+import torch
+def forward(x):
+    import model
+    assert "MISSING" not in os.environ
+    return x * float(os.environ["SCALE"]) + int(os.getenv("SHIFT", "1")) + len([name for name in os.environ if name == "COPIED"])
+def with_break(x):
+    with open("a.yaml") as file:
+        return x + len(file.read())
+compiled = torch.compile(forward, backend="aot_eager", fullgraph=True)
+assert compiled(torch.ones(())) == 4
+os.environ.copy(), os.getenv("LATER")
+with torch.compiler.set_stance("fail_on_recompile"):
+    assert compiled(torch.ones(())) == 4
+os.environ["SCALE"] = "3"
+assert compiled(torch.ones(())) == 5
+assert torch.compile(with_break, backend="eager")(torch.ones(())) == 8
+"""
+
+
+@pytest.mark.exhaustive
+def test_compiled_code_keeps_its_full_graph_and_its_reads_count(project: Project) -> None:
+    project.launch(COMPILES, "a.yaml", SCALE="2", COPIED="1")
+    edit("model.py")
+    assert project.changes(SCALE="3", SHIFT="2", COPIED="2") == ["model.py", "$SCALE", "$SHIFT"]
