@@ -11,6 +11,7 @@ each server gets a copy of the last one's.
 from __future__ import annotations
 
 import json
+import os
 import shutil
 import time
 from contextlib import suppress
@@ -96,8 +97,8 @@ class RunFolder:
         except (IndexError, FileNotFoundError):
             return 0.0
 
-    def is_live(self, within_s: float = FRESH_S) -> bool:
-        return time.time() - self.read_heartbeat() < within_s
+    def is_live(self) -> bool:
+        return time.time() - self.read_heartbeat() < FRESH_S
 
     def has_job(self, name_or_id: str) -> bool:
         return name_or_id in (self.path.name, *(job.name for job in self._list_job_folders()))
@@ -140,7 +141,8 @@ class RunFolder:
                 f"{job_id!r} is not a job id of this run; deletion is final, so it needs the id; "
                 "run `keepstep ls` to see it"
             )
-        if self.is_live(LEASE_S):
+        os.utime(self.path)  # to read the clock of the file server, because ours may differ
+        if self.path.stat().st_mtime - self.read_heartbeat() < LEASE_S:
             raise BadInput(f"the job's ranks may still run; try again in {LEASE_S:g} s")
         for pin in folder.glob("checkpoints/*/pinned"):
             raise BadInput(f"a checkpoint of {job_id} is pinned; to unpin it, remove {pin}")
