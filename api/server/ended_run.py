@@ -36,7 +36,7 @@ from orchestrator.errors import Unavailable
 from orchestrator.jobs.model.actions import JobUpdate
 from orchestrator.jobs.model.states import AttemptState, JobState
 from orchestrator.jobs.rules.lifecycle.group_spec import build_storage_layout
-from orchestrator.jobs.service.inventory import InventoryUpdater, list_all_jobs
+from orchestrator.jobs.service.inventory import InventoryUpdater, forget_other_jobs, list_all_jobs
 from orchestrator.jobs.store.sql_store import SqlStore
 from orchestrator.storage.checkpoints import StoredCheckpoints
 from workers.contract.messages import Outcome
@@ -88,12 +88,10 @@ def _catch_up(store: SqlStore, run: RunFolder, fence: int) -> None:
     layout = build_storage_layout(str(run.path))
     inventory = InventoryUpdater(store, StoredCheckpoints(), layout.folder_of)
     listed_jobs = {job["id"]: job for job in run.list_jobs()}
+    forget_other_jobs(store, listed_jobs)
     _, attempts = store.open_jobs()
     for job in list_all_jobs(store):
-        listed = listed_jobs.get(job.id)
-        if listed is None:
-            store.delete_job(job.id)
-            continue
+        listed = listed_jobs[job.id]
         if listed["is_interrupted"] or not job.state.final:
             attempt = attempts.get(job.id)
             if attempt and attempt.state is not AttemptState.ENDED:

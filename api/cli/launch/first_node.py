@@ -121,11 +121,15 @@ def _run_server(
     """Run the ordinary server in a thread, with ``node`` as its cluster's head."""
     from api.server.serve import open_server
     from orchestrator import bootstrap, maintenance
+    from orchestrator.jobs.service.inventory import forget_other_jobs
+    from orchestrator.jobs.store.sql_store import SqlStore
     from orchestrator.settings import load_server_settings
 
     settings = load_server_settings(state_dir, host=host, port=0, storage=str(run.path))
     if maintenance.database_exists(settings):
         maintenance.release_cluster(settings, forgets_nodes=True)  # that of the last launch
+        with maintenance.open_database(settings.database_url) as engine:
+            forget_other_jobs(SqlStore(engine), [record.job["id"] for record in run.read_records()])
     with open_server(settings, partial(bootstrap.run_control_plane, provider=node)) as server:
         serving = start_thread(asyncio.run, server.http.serve([server.listener]))
         try:

@@ -9,7 +9,7 @@ that is reported meanwhile stays.
 
 import logging
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from dataclasses import dataclass, field, replace
 
 from keepstep.protocol.reasons import Reason
@@ -142,6 +142,13 @@ def update_from_storage(store: SqlStore, storage: str, fence: int) -> BackupReco
             # A job can cause this, and must not prevent the restore of all others.
             result.unreadable[job.id] = str(error)
     return replace(result, unknown=sorted(unknown_ids))
+
+
+def forget_other_jobs(store: SqlStore, kept_ids: Collection[str]) -> None:
+    """Remove jobs from the database whose folders were deleted while no server ran."""
+    for job in list_all_jobs(store):
+        if job.id not in kept_ids:
+            store.delete_job(job.id)
 
 
 def list_all_jobs(store: SqlStore) -> list[Job]:
