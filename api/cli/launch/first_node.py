@@ -1,6 +1,7 @@
 """The launch on the first node: it takes the run, starts Ray and the server, and runs the job."""
 
 import asyncio
+import logging
 import secrets
 import socket
 from collections.abc import Iterator
@@ -125,6 +126,7 @@ def _run_server(
     from orchestrator.jobs.store.sql_store import SqlStore
     from orchestrator.settings import load_server_settings
 
+    logging.getLogger("httpx").setLevel(logging.WARNING)  # or it logs each of our requests
     settings = load_server_settings(state_dir, host=host, port=0, storage=str(run.path))
     if maintenance.database_exists(settings):
         maintenance.release_cluster(settings, forgets_nodes=True)  # that of the last launch
@@ -135,7 +137,7 @@ def _run_server(
         try:
             yield server
         finally:
-            server.http.should_exit = server.http.force_exit = True
+            server.http.should_exit = True
             serving.exception()
 
 
@@ -163,5 +165,5 @@ def _conclude(
         return FAILED
     say(f"the run {job['name']} has stopped before its end{again}")
     if interruption.wants_requeue and find_slurm_job():
-        requeue(interruption, job, first_step, allocation.requeues < options.max_restarts)
+        requeue(interruption, job, first_step, allocation.requeues < (options.max_restarts or 0))
     return interruption.exit_code

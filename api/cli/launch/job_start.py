@@ -15,6 +15,7 @@ from keepstep.client.run_folders import JobRecord
 from keepstep.client.submission.job_file import apply_changes
 from keepstep.launcher.command.command_line import find_tool
 from keepstep.schemas import Job
+from orchestrator.accounts.model import DEFAULT_PROJECT
 from orchestrator.cluster.processes.capacity import usable_cpus
 from orchestrator.jobs.rules.submission import guess_framework
 from workers.storage.folders import open_folder
@@ -50,9 +51,10 @@ def build_spec(
         spec["strategy"] = "auto"  # a single rank runs as it would by itself
     spec |= {
         "name": name,
+        "project": DEFAULT_PROJECT,
         "command": options.command,
         "resources": resources,
-        "in_place": {"restarts": options.max_restarts},
+        "in_place": {"restarts": options.max_restarts or 0},
         "rehearse": options.rehearse,
     }
     changes = parse_changes(options.settings)
@@ -87,8 +89,13 @@ def start_job(
         _await_state(client, job, lambda state: state in FINAL)
     if not continues:
         return client.submit(spec)
-    del planned["start_from"]
-    return client.retry(job["id"], changes=planned | {"env": spec.get("env", {})})
+    changes = {name: value for name, value in planned.items() if value != job["spec"][name]}
+    changes.pop("start_from", None)
+    if "framework" in changes:  # or it would return to its default
+        changes["strategy"] = planned["strategy"]
+    # A plan hides secrets.
+    changes |= {name: spec[name] for name in ("env", "secrets") if name in spec}
+    return client.retry(job["id"], changes=changes)
 
 
 def _await_state(client: Client, job: Job, is_reached: Callable[[str], bool]) -> Job:

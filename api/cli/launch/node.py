@@ -84,7 +84,7 @@ class LaunchNode:
             env = build_environment(self._folder, cluster)
             self._process = subprocess.Popen(
                 [sys.executable, "-P", "-m", PROGRAM, str(self._folder)],
-                stdin=theirs,
+                stdin=theirs.fileno(),
                 stdout=log,
                 stderr=log,
                 pass_fds=[lock.fileno()],

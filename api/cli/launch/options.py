@@ -26,7 +26,7 @@ NAME = re.compile(r"\w[\w.=+-]{0,99}", re.ASCII)
 class LaunchOptions(argparse.Namespace):
     nnodes: tuple[int, int] | None  # the fewest and the most
     nproc_per_node: int | str | None
-    max_restarts: int
+    max_restarts: int | None
     local_ranks_filter: list[int] | None
     node_rank: int | None
     standalone: bool
@@ -100,18 +100,18 @@ def _build_parser() -> argparse.ArgumentParser:
 
     def add(name: str, text: str = argparse.SUPPRESS, *short: str, **more: Any) -> None:
         """Add an option of torchrun, with both spellings and its variable."""
-        default = os.environ.get(f"PET_{name.upper()}") or more.pop("default", None)
+        default: Any = os.environ.get(f"PET_{name.upper()}") or None
         if more.get("action"):
             default = default not in (None, "0")
         spellings = dict.fromkeys((*short, f"--{name.replace('_', '-')}", f"--{name}"))
-        parser.add_argument(*spellings, help=text, **more | {"default": default})
+        parser.add_argument(*spellings, help=text, default=default, **more)
 
     nodes = "Nodes that train, or MIN:MAX. Further nodes are spares. Default: all of srun's, or 1."
     add("nnodes", nodes, type=_parse_node_range, metavar="N")
     ranks = "Ranks on each node: a number, gpu, cpu or auto. Default: 1."
     add("nproc_per_node", ranks, type=_parse_ranks, metavar="N")
     restarts = "Restarts of a script that KeepStep cannot resume. Default: 0."
-    add("max_restarts", restarts, type=_parse_count, default=0, metavar="N")
+    add("max_restarts", restarts, type=_parse_count, metavar="N")
     shown = "Show only the output of these local ranks, such as 0,1."
     add("local_ranks_filter", shown, type=_parse_counts, metavar="RANKS")
     add("module", "Run SCRIPT as with `python -m`.", "-m", action="store_true")

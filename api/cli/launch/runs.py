@@ -80,7 +80,7 @@ def _find_requeued_run(options: LaunchOptions, allocation: Allocation) -> RunFol
     closest = [run for run, count in differences.items() if count == min(differences.values())]
     if len(closest) > 1:
         raise BadInput(
-            f"this requeue could continue {format_names(run.path.name for run in closest)}, "
+            f"this requeue could continue {format_names([run.path.name for run in closest])}, "
             "because its arguments have changed; give each launch its own --name"
         )
     return closest[0] if closest else None

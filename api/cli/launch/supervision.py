@@ -94,7 +94,8 @@ class JobSupervisor:
         if self.job["state"] == "PENDING":  # or it would start before the next launch is ready
             with suppress(ApiError, ServerDown):
                 self._client.suspend(self.job["id"])
-                pause(LOOK_S, until=lambda: self._look() or self.job["state"] != "PENDING")
+                pause(LOOK_S, lambda: self._client.get(self.job["id"])["state"] != "PENDING")
+                self._look()
         self._write_record()
 
     @property
