@@ -11,7 +11,7 @@ import typer
 
 from keepstep.cli import show
 from keepstep.cli.show import LogPrinter, raw_stream
-from keepstep.client.client import Client
+from keepstep.client.client import FINAL, Client
 from keepstep.client.errors import ClientError, ServerDown
 from keepstep.client.transport import StreamEvent
 from keepstep.common.formatting import NO_TIME, label_line, label_note
@@ -46,6 +46,8 @@ def follow_logs(
             ended_job = _fetch_ended_job(client, job) if event.kind == "end" else None
             _print_log_event(event, screen, as_json, ended_job)
             state = event.data.get("state", state)
+            if event.kind == "end" and state not in FINAL and client.is_read_only:
+                show.print_remark(f"{state}: {event.data['message']}")
     return state
 
 

@@ -151,7 +151,7 @@ def test_a_killed_run_is_read_and_never_changed_or_awaited(run: RunFolder) -> No
     assert json.loads(keepstep("get", "train", "--json").stdout)["state"] == "SUSPENDED"
     assert keepstep("job", "checkpoints", "verify", "train", "20").returncode == 0
     assert keepstep("job", "checkpoints", "export", "train", "--part", "w", "-o", "model.safetensors").returncode == 0
-    assert keepstep("logs", "-f", "train").returncode == 0
+    assert "was interrupted" in keepstep("logs", "-f", "train").stderr
     assert keepstep("events", "-f", "train").returncode == 0
     assert "`keepstep launch` again" in keepstep("wait", "train").stderr
     assert "launch it again" in keepstep("resume", "train").stderr
