@@ -39,7 +39,7 @@ from orchestrator.jobs.rules.lifecycle.group_spec import build_storage_layout
 from orchestrator.jobs.service.inventory import InventoryUpdater, forget_other_jobs, list_all_jobs
 from orchestrator.jobs.store.sql_store import SqlStore
 from orchestrator.storage.checkpoints import StoredCheckpoints
-from workers.contract.messages import Outcome
+from workers.contract.messages import Outcome, RankState
 from workers.system.clock import SteadyClock
 
 # These are not reads, but change nothing in the run.
@@ -99,6 +99,7 @@ def _catch_up(store: SqlStore, run: RunFolder, fence: int) -> None:
                     attempt,
                     state=AttemptState.ENDED,
                     outcome=attempt.outcome or Outcome.LOST,
+                    ranks=tuple(replace(rank, state=RankState.EXITED) for rank in attempt.ranks),
                     ended_at=attempt.ended_at or run.read_heartbeat(),
                 )
             stopped = replace(

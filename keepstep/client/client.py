@@ -454,12 +454,12 @@ class Client(NodeClient, AccountClient, TargetClient):
         previous_state = ""
         pause_s = POLL_S
         while True:
+            self._require_progress(current)
             if on_change is not None and current["state"] != previous_state:
                 on_change(current)
             previous_state = current["state"]
             if previous_state in FINAL:
                 return current
-            self._require_progress(current)
             left_s = pause_s if deadline is None else deadline - time.monotonic()
             if timeout is not None and left_s <= 0:
                 raise StillRunning(current, timeout)
@@ -471,7 +471,7 @@ class Client(NodeClient, AccountClient, TargetClient):
                 pause_s = error.after_s
 
     def _require_progress(self, job: Job) -> None:
-        if self.is_read_only:
+        if self.is_read_only and job["state"] not in FINAL:
             raise BadInput(f"{job['id']} is not running: {job['message']}")
 
     def cancel(self, job: str, grace_s: float | None = None, force: bool = False) -> Job:

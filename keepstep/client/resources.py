@@ -10,8 +10,8 @@ from urllib.parse import quote
 from typing_extensions import Self
 
 from keepstep.client.discovery import ServerAddress, find_server
-from keepstep.client.errors import ApiError, BadInput
-from keepstep.client.run_servers import EndedRunServer, find_live_server, find_named_run
+from keepstep.client.errors import HOW_TO_START, ApiError, BadInput
+from keepstep.client.run_servers import TRY_AGAIN, EndedRunServer, find_live_server, find_named_run
 from keepstep.client.transport import HttpTransport
 
 if TYPE_CHECKING:
@@ -87,7 +87,9 @@ class BaseClient:
         server = self._find_server()
         if self._transport is None or server != self._connected_to:
             self._disconnect()
-            self._transport = HttpTransport(*server, reason=self._reason)
+            self._transport = HttpTransport(
+                *server, self._reason, TRY_AGAIN if self._run else HOW_TO_START
+            )
             self._connected_to = server
         return self._transport
 

@@ -22,6 +22,7 @@ from keepstep.client.run_folders import FRESH_S, RUNS_FOLDER, RunFolder, list_ru
 from keepstep.system.nfs import revalidate
 
 POLL_S = 0.2
+TRY_AGAIN = f"try again in {FRESH_S:g} s, or run this command on the machine that trains"
 
 
 def find_named_run(state_dir: Path | str | None, address: str | None = None) -> RunFolder | None:
@@ -64,8 +65,8 @@ def find_live_server(run: RunFolder) -> ServerAddress | None:
             return ServerAddress(record.address, record.token)
         if time.monotonic() > deadline:
             raise ServerDown(
-                f"the run {run.path.name} is live, but does not answer on this machine",
-                remedy="try again, or run this command on the machine that trains",
+                f"the run {run.path.name} is starting, or cannot be reached from this machine",
+                remedy=TRY_AGAIN,
             )
         time.sleep(POLL_S)
     return None

@@ -20,7 +20,7 @@ from urllib.parse import quote, urlsplit
 import httpx
 
 from keepstep.client.discovery import LOOPBACK
-from keepstep.client.errors import ApiError, BadInput, ServerDown, SettingsError
+from keepstep.client.errors import HOW_TO_START, ApiError, BadInput, ServerDown, SettingsError
 from keepstep.common.validation import REASON_HEADER
 
 TRIES = 4
@@ -73,8 +73,16 @@ class HttpTransport:
     ServerDown if nothing answers or the server is unavailable (503), and ApiError if it refuses.
     """
 
-    def __init__(self, address: str, token: str, certificate: str = "", reason: str = "") -> None:
+    def __init__(
+        self,
+        address: str,
+        token: str,
+        certificate: str = "",
+        reason: str = "",
+        remedy: str = HOW_TO_START,
+    ) -> None:
         self.address = address
+        self._remedy = remedy  # if nothing listens
         # Ignore the environment's proxy for a server that is on this machine or has its own
         # certificate, because the proxy may not reach it.
         connects_directly = bool(certificate) or urlsplit(address).hostname in LOOPBACK
@@ -302,6 +310,7 @@ class HttpTransport:
             raise ServerDown(
                 f"the server at {self.address} does not answer{through} ({error})",
                 nothing_listens=refused,
+                remedy=self._remedy,
             ) from error
 
     @staticmethod

@@ -4,6 +4,7 @@ import json
 import os
 import shutil
 import signal
+import socket
 import sqlite3
 import subprocess
 import sys
@@ -111,6 +112,13 @@ def test_a_live_run_is_found_by_name_by_id_and_as_the_state_folder(server: Runni
     assert keepstep("cancel", "train").returncode == 0
 
 
+def test_a_live_run_that_does_not_answer_names_its_own_remedy(run: RunFolder) -> None:
+    with socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))
+        make_live(run, f"http://127.0.0.1:{closed.getsockname()[1]}")
+        assert "on the machine that trains" in keepstep("get", "train").stderr
+
+
 def test_a_named_server_or_state_folder_wins(server: Running, run: RunFolder, project: Path) -> None:
     assert json.loads(keepstep("get", "train", "--json", KEEPSTEP_SERVER=server.address, KEEPSTEP_TOKEN=TOKEN).stdout)["state"] == "RUNNING"
     assert "no server runs" in keepstep("get", "train", "--state-dir", str(project)).stderr
@@ -153,7 +161,7 @@ def test_a_killed_run_is_read_and_never_changed_or_awaited(run: RunFolder) -> No
     assert keepstep("job", "checkpoints", "export", "train", "--part", "w", "-o", "model.safetensors").returncode == 0
     assert "was interrupted" in keepstep("logs", "-f", "train").stderr
     assert keepstep("events", "-f", "train").returncode == 0
-    assert "`keepstep launch` again" in keepstep("wait", "train").stderr
+    assert keepstep("wait", "train").stderr.startswith("error: ")
     assert "launch it again" in keepstep("resume", "train").stderr
     assert {path: path.stat().st_mtime_ns for path in run.path.rglob("*")} == before
 
