@@ -165,7 +165,7 @@ class NodeSetup:
         runtime = await self._build_runtime(working_dir) if spec.prepares else NODE_RUNTIME
         if caller := self._context.caller:
             runtime, working_dir = PreparedRuntime(python=caller.python), Path(caller.folder)
-            self._context.mask.add(*select_secret_values(caller.variables.items()))
+            self._context.mask.add(*select_secret_values(list(caller.variables.items())))
         elif spec.in_place:
             raise UnusableJob("in_place works only under `keepstep launch`; remove it from the job")
         # A cleaner of /tmp may have removed the folders during a long build. From now on, we hold
