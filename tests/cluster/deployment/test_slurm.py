@@ -1,115 +1,168 @@
-"""Jobs in a real Slurm allocation: `deploy/slurm/keepstep.sbatch` on machines made of namespaces."""
+"""The recipe of `deploy/slurm/README.md` on a real Slurm, run by a user without root."""
 
+import json
 import shutil
 from collections.abc import Iterator
 
 import pytest
 
-from tests.cluster.conftest import SCRIPTS, wait_for
-from tests.cluster.deployed import ROOT, open_environment
-from tests.cluster.hosts import NEEDS_HOSTS, Hosts, booted
+from tests.cluster.conftest import wait_for
+from tests.cluster.deployed import documented_commands
+from tests.cluster.hosts import NEEDS_HOSTS, booted
+from tests.cluster.launched_training import WAIT_S, Training, train_under_torchrun
+from tests.cluster.slurm import LOGIN_HOST, NEEDS_SLURM, Slurm
 
-pytestmark = [
-    pytest.mark.cluster,
-    pytest.mark.exhaustive,
-    NEEDS_HOSTS,
-    pytest.mark.skipif(not all(map(shutil.which, ("slurmctld", "slurmd", "munged"))), reason="needs Slurm: apt install slurm-wlm"),
-]
-MACHINES = 2
-SLURM_CONF = """
-ClusterName=test
-SlurmctldHost=host-1({head})
-SlurmUser=root
-AuthInfo=cred_expire=30
-ProctrackType=proctrack/linuxproc
-TaskPlugin=task/none
-MpiDefault=none
-ReturnToService=2
-KillWait=20
-StateSaveLocation=/var/lib/slurm-state
-SlurmdSpoolDir=/var/lib/slurm-node
-{nodes}
-PartitionName=main Nodes=ALL Default=YES
-"""
-JOB = """
-name: training
-working_dir: .
-framework: pytorch
-command: [python, train.py]
-env: {OMP_NUM_THREADS: "1", ENOUGH: /srv/enough, STEP_S: "0.05"}
-resources: {nodes: 2, processes_per_node: 1, cpus_per_node: 1, memory_gb: 1}
-checkpoint: {every_steps: 20, snapshot_every_steps: 1}
-"""
+pytestmark = [pytest.mark.cluster, pytest.mark.exhaustive, pytest.mark.timeout(900), NEEDS_HOSTS, NEEDS_SLURM]
 
-
-class Slurm:
-    """A Slurm cluster whose user ``ada`` has her home folder on all machines."""
-
-    def __init__(self, hosts: Hosts) -> None:
-        self.hosts, self.home = hosts, hosts.shared / "ada"
-
-    def install(self) -> None:
-        numbers = range(1, MACHINES + 1)
-        nodes = "\n".join(f"NodeName=host-{n} NodeAddr={self.hosts.address(n)} CPUs=2 RealMemory=4000" for n in numbers)
-        settings = SLURM_CONF.format(head=self.hosts.address(1), nodes=nodes)
-        for number in numbers:
-            open_environment(self.hosts, number)
-            self.hosts.run(number, f"cat > /etc/slurm/slurm.conf <<'END'\n{settings}\nEND")
-            self.hosts.run(number, "echo CgroupPlugin=cgroup/v1 > /etc/slurm/cgroup.conf; mkdir -p /var/lib/slurm-node")
-            self.hosts.run(number, "useradd --uid 4000 --home-dir /srv/ada --shell /bin/bash ada")
-            self.hosts.run(number, "systemctl start munge")
-        self.hosts.run(1, "install -d -o ada -m 700 /srv/ada; mkdir -p /var/lib/slurm-state; systemctl start slurmctld")
-        for number in numbers:
-            self.hosts.run(number, "systemctl start slurmd")
-        wait_for("all machines are idle", lambda: self.as_ada('sinfo --noheader --format="%D %t"').split() == [str(MACHINES), "idle"], 60)
-        (self.home / "project").mkdir()
-        shutil.copy(SCRIPTS / "trains.py", self.home / "project" / "train.py")
-        (self.home / "project" / "job.yaml").write_text(JOB)
-
-    def as_ada(self, command: str) -> str:
-        """Run a command in her home folder on the first machine."""
-        own = "HOME=/srv/ada USER=ada PATH=/usr/bin:/bin KEEPSTEP_ENV=/opt/keepstep"
-        return self.hosts.run(1, f"cd /srv/ada; runuser -u ada -- env -i {own} bash -euc '{command}'")
-
-    def submit(self, options: str, specs: str) -> int:
-        return int(self.as_ada(f"sbatch --parsable {options} {ROOT}/deploy/slurm/keepstep.sbatch {specs}"))
-
-    def state(self, allocation: int) -> str:
-        return self.as_ada(f"squeue --noheader --states=all --format=%T --jobs={allocation}").strip()
-
-    def steps(self) -> list[int]:
-        """Return all steps that rank 0 has made, in all allocations."""
-        notes = list(self.home.glob("keepstep/storage/jobs/*/work/steps-0"))
-        return [int(line) for note in notes for line in note.read_text().splitlines()]
-
-    def output(self) -> str:
-        return "\n".join(path.read_text() for path in self.home.glob("slurm-*.out"))
+(RECIPE,) = documented_commands("deploy/slurm/README.md", "Train")
+WITH_A_SPARE = ""
+WITHOUT_A_SPARE = "--nodes=2"
+FAULT_STEP = 10
+VERIFIED_STEPS = 1  # a resume repeats a step to check itself
+ENDED = ("COMPLETED", "FAILED", "CANCELLED", "TIMEOUT", "NODE_FAIL", "PREEMPTED")
 
 
 @pytest.fixture(scope="module")
 def slurm() -> Iterator[Slurm]:
-    with booted(MACHINES) as hosts:
+    with booted(LOGIN_HOST) as hosts:
         slurm = Slurm(hosts)
         slurm.install()
         yield slurm
 
 
-def leftovers(slurm: Slurm) -> str:
-    """Return what an allocation has left on the machines: processes of ada and her files in shared memory."""
-    return "".join(slurm.hosts.run(n, "pgrep -u ada -a || true; ls -A /dev/shm; ls -d /tmp/ks-* 2> /dev/null || true") for n in range(1, 3))
+@pytest.fixture
+def training(slurm: Slurm) -> Iterator[Training]:
+    slurm.run("mkdir project")
+    training = Training(slurm.home / "project")
+    training.install()
+    (training.folder / "train.sbatch").write_text(RECIPE + "\n")
+    yield training
+    for output in training.folder.glob("slurm-*.out"):
+        print(output.read_text())
+    slurm.reset()
+    shutil.rmtree(training.folder)
 
 
-def test_a_job_saves_before_the_time_limit_and_continues_in_the_next_allocation(slurm: Slurm) -> None:
-    """Slurm warns 90 s before the end, or up to a minute earlier. No step is lost."""
-    allocation = slurm.submit("--time=4 --signal=B:USR1@90", "project/job.yaml")
-    wait_for("it waits for the next allocation", lambda: slurm.state(allocation) == "PENDING" and slurm.steps(), 240)
-    steps = slurm.steps()
-    wait_for("training goes on", lambda: len(slurm.steps()) > len(steps), 180)
-    (slurm.hosts.shared / "enough").touch()
-    wait_for("the allocation ends with its last job", lambda: slurm.state(allocation) == "COMPLETED", 120)
-    later = slurm.steps()[len(steps) :]
-    if later[0] == steps[-1]:  # the job repeats that step to verify its resume
-        del later[0]
-    assert steps + later == list(range(1, later[-1] + 1)), "each step was made once"
-    assert "SUCCEEDED" in slurm.output()
-    wait_for("nothing is left", lambda: not leftovers(slurm), 30)
+def submit(slurm: Slurm, options: str) -> str:
+    return slurm.run(f"cd project; OMP_NUM_THREADS=1 sbatch --parsable {options} train.sbatch").strip()
+
+
+def start(slurm: Slurm, training: Training, options: str) -> str:
+    job = submit(slurm, options)
+    training.wait_for_step(FAULT_STEP)
+    return job
+
+
+def wait_for_end(slurm: Slurm, job: str) -> str:
+    wait_for("the job ends", lambda: slurm.describe(job)["JobState"] in ENDED, WAIT_S)
+    return slurm.describe(job)["JobState"]
+
+
+def assert_finishes_exactly(slurm: Slurm, training: Training, job: str) -> None:
+    training.hurry()
+    assert wait_for_end(slurm, job) == "COMPLETED"
+    assert training.read_weights() == train_under_torchrun()
+    assert slurm.list_leftovers() == []
+
+
+def list_jobs(slurm: Slurm) -> list[dict[str, str]]:
+    return json.loads(slurm.run("cd project; keepstep ls --json"))["items"]
+
+
+def host_number(name: str) -> int:
+    return int(name.removeprefix("host-"))
+
+
+def find_other_training_node(slurm: Slurm, training: Training, job: str) -> str:
+    """Return a node that has a rank, and is not the job's first."""
+    return max({training.read_steps(rank)[-1].host for rank in (0, 1)} - {slurm.describe(job)["BatchHost"]})
+
+
+def test_a_killed_rank_restarts_in_the_same_allocation(slurm: Slurm, training: Training) -> None:
+    job = start(slurm, training, WITHOUT_A_SPARE)
+    rank = training.read_steps(rank=1)[-1]
+    slurm.hosts.run(host_number(rank.host), f"kill -KILL {rank.pid}")
+    training.wait_for_restart()
+    assert_finishes_exactly(slurm, training, job)
+    assert slurm.describe(job)["Restarts"] == "0"
+    assert training.count_repeated_steps() < FAULT_STEP
+
+
+def test_a_spare_replaces_a_lost_node(slurm: Slurm, training: Training) -> None:
+    job = start(slurm, training, WITH_A_SPARE)
+    lost = find_other_training_node(slurm, training, job)
+    slurm.power_off(host_number(lost))
+    training.wait_for_restart()
+    wait_for("Slurm notices the loss", lambda: slurm.describe(job)["NumNodes"] == "2")
+    assert_finishes_exactly(slurm, training, job)
+    assert slurm.describe(job)["Restarts"] == "0"
+    assert training.count_repeated_steps() < FAULT_STEP
+
+
+def test_without_a_spare_the_job_is_requeued_without_the_lost_node(slurm: Slurm, training: Training) -> None:
+    job = start(slurm, training, WITHOUT_A_SPARE)
+    lost = find_other_training_node(slurm, training, job)
+    slurm.power_off(host_number(lost))
+    training.wait_for_restart()
+    assert_finishes_exactly(slurm, training, job)
+    assert slurm.describe(job)["Restarts"] == "1"
+    assert slurm.describe(job)["ExcNodeList"] == lost
+    assert training.count_repeated_steps() < FAULT_STEP
+
+
+def test_the_job_is_requeued_when_its_first_node_is_lost(slurm: Slurm, training: Training) -> None:
+    job = start(slurm, training, WITHOUT_A_SPARE)
+    slurm.power_off(host_number(slurm.describe(job)["BatchHost"]))
+    training.wait_for_restart()
+    assert_finishes_exactly(slurm, training, job)
+    assert slurm.describe(job)["Restarts"] == "1"
+
+
+def test_a_preempted_job_saves_in_its_grace_time_and_continues_later(slurm: Slurm, training: Training) -> None:
+    job = start(slurm, training, WITH_A_SPARE)
+    slurm.run("sbatch --partition=urgent --nodes=3 --exclusive --output=/dev/null --wrap=true")
+    training.wait_for_restart()
+    assert_finishes_exactly(slurm, training, job)
+    assert slurm.describe(job)["Restarts"] == "1"
+    assert training.count_repeated_steps() <= VERIFIED_STEPS
+
+
+def test_a_job_saves_before_its_time_limit_and_requeues_itself(slurm: Slurm, training: Training) -> None:
+    job = start(slurm, training, f"{WITHOUT_A_SPARE} --time=1")
+    training.wait_for_restart()
+    assert_finishes_exactly(slurm, training, job)
+    assert training.count_repeated_steps() <= VERIFIED_STEPS * int(slurm.describe(job)["Restarts"])
+
+
+def test_a_cancelled_job_saves_and_continues_only_when_it_is_submitted_again(slurm: Slurm, training: Training) -> None:
+    job = start(slurm, training, WITHOUT_A_SPARE)
+    slurm.run(f"scancel {job}")
+    assert wait_for_end(slurm, job) == "CANCELLED"
+    assert slurm.describe(job)["Restarts"] == "0"
+    assert slurm.list_leftovers() == []
+    assert_finishes_exactly(slurm, training, submit(slurm, WITHOUT_A_SPARE))
+    assert training.count_repeated_steps() <= VERIFIED_STEPS
+
+
+def test_the_login_node_sees_the_job_while_it_runs_and_after_its_end(slurm: Slurm, training: Training) -> None:
+    job = start(slurm, training, WITHOUT_A_SPARE)
+    (listed,) = list_jobs(slurm)
+    get = f"cd project; keepstep get {listed['id']} --json"
+    assert listed["state"] == "RUNNING"
+    assert json.loads(slurm.run(get))["state"] == "RUNNING"
+    assert_finishes_exactly(slurm, training, job)
+    assert [each["state"] for each in list_jobs(slurm)] == ["SUCCEEDED"]
+    assert json.loads(slurm.run(get))["state"] == "SUCCEEDED"
+
+
+def test_the_tasks_of_an_array_run_side_by_side_in_one_folder(slurm: Slurm, training: Training) -> None:
+    """Four nodes of tasks on three machines, so they also share a machine."""
+    array = submit(slurm, f"{WITHOUT_A_SPARE} --array=0-1")
+    tasks = [Training(training.folder, array_task) for array_task in (0, 1)]
+    for task in tasks:
+        task.wait_for_step(1)
+    assert [each["state"] for each in list_jobs(slurm)] == ["RUNNING", "RUNNING"]
+    training.hurry()
+    wait_for_end(slurm, f"{array}_1")
+    for task in tasks:
+        assert_finishes_exactly(slurm, task, f"{array}_{task.array_task}")
