@@ -137,6 +137,11 @@ class SlurmJob:
         is_late = self.left_s < min(max(WARNING_S, self._limit_s / 10), self._limit_s * 0.75)
         return self.left_s, is_preempted or is_late
 
+    def has_lost_nodes(self) -> bool:
+        self._refresh()
+        granted = os.environ.get("SLURM_JOB_NUM_NODES")
+        return self._fields.get("NumNodes", granted) != granted
+
     def requeue(self, bad_nodes: list[str]) -> str:
         """Put the job back into the queue, which ends it. Return why that failed, or ""."""
         self._refresh()

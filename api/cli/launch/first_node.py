@@ -81,7 +81,10 @@ def lead_launch(
         from api.cli.launch.supervision import JobSupervisor
         from keepstep.client.client import Client
 
-        peers.answer(head=node.open()[0], token=token, variables=variables)
+        head, _ = node.open()
+        heartbeat = str(state_dir.relative_to(options.state_dir) / HEARTBEAT)
+        name = node.running["name"]
+        peers.answer(head=head, token=token, variables=variables, heartbeat=heartbeat, name=name)
         spec = job_start.build_spec(options, allocation, run.path.name, node.running["gpus"])
         if (count := peers.wait()) < allocation.min_nodes:
             raise BadInput(

@@ -14,11 +14,12 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from api.cli.launch.allocation import Allocation, find_slurm_job
+from api.cli.launch.allocation import Allocation, SlurmJob, find_slurm_job
 from api.cli.launch.node import LaunchNode
-from api.cli.launch.stopping import read_signal
+from api.cli.launch.stopping import FAILED, read_signal, requeue_without
 from api.cli.launch.terminal import Interrupted, pause, say, wait_for_signal
 from keepstep.client.errors import BadInput
+from keepstep.client.run_folders import LEASE_S
 from keepstep.protocol.node_files import write_atomically
 from keepstep.system.nfs import revalidate
 from orchestrator.cluster.existing_cluster import check_reachable
@@ -94,13 +95,14 @@ def follow_first_node(runs_folder: Path, allocation: Allocation, caller: Caller)
     request = _locate(runs_folder, allocation) / f"{secrets.token_hex(8)}.request"
     answer_file = request.with_suffix(".answer")
     answer: dict[str, Any] = {}
-    node = None
+    node = beat_at = None
     # Under Slurm, no other first node will come.
-    patience_s = LAST_CALL_S if find_slurm_job() else JOIN_S
+    patience_s = LEASE_S if find_slurm_job() else JOIN_S
     deadline = time.monotonic() + JOIN_S
     try:
-        while time.monotonic() < deadline:
-            previous = answer
+        # Either sign of life may be missing alone, if the storage or our network is away.
+        while time.monotonic() < deadline or _is_reachable(answer):
+            previous, previous_beat_at = answer, beat_at
             with suppress(OSError):  # there is no answer yet, or the storage is away
                 request.parent.mkdir(parents=True, exist_ok=True)
                 request.touch()
@@ -110,13 +112,13 @@ def follow_first_node(runs_folder: Path, allocation: Allocation, caller: Caller)
             if node and (node.problem or answer != previous):
                 node.close()
                 node = None
-            if node or (node := _join(answer, caller)):
+            node = node or _join(answer, caller)
+            with suppress(KeyError, OSError):
+                beat_at = revalidate(runs_folder / answer["heartbeat"]).stat().st_mtime
+            if beat_at != previous_beat_at:
                 deadline = time.monotonic() + patience_s
             if number := wait_for_signal(POLL_S):
                 _leave(node, number)
-        raise BadInput(
-            f"the first node does not answer. Start it too, and share {runs_folder} among all nodes"
-        )
     finally:
         if node:
             node.close()
@@ -124,14 +126,26 @@ def follow_first_node(runs_folder: Path, allocation: Allocation, caller: Caller)
             request.unlink(missing_ok=True)
             answer_file.unlink(missing_ok=True)
             request.parent.rmdir()
+    # With --no-kill, Slurm would keep a job running that has lost its batch script.
+    if find_slurm_job() and (answer or SlurmJob(find_slurm_job()).has_lost_nodes()):
+        say("the first node is lost")
+        requeue_without([answer["name"]] if answer else [])
+        return FAILED
+    raise BadInput(
+        f"the first node does not answer. Start it too, and share {runs_folder} among all nodes"
+    )
+
+
+def _is_reachable(answer: dict[str, Any]) -> bool:
+    try:
+        check_reachable(answer["head"])
+    except KeyError, Unavailable:
+        return False
+    return True
 
 
 def _join(answer: dict[str, Any], caller: Caller) -> LaunchNode | None:
-    if not answer:
-        return None
-    try:
-        check_reachable(answer["head"])
-    except Unavailable:
+    if not _is_reachable(answer):
         return None
     caller = replace(caller, variables=caller.variables | answer["variables"])
     host = answer["head"].rpartition(":")[0]

@@ -47,10 +47,15 @@ def requeue(interruption: Interruption, job: Job, first_step: int, may_start_ove
     may_get_further = job["protection"] != "none" and interruption.why != TIME_LIMIT
     if not (can_resume or may_get_further or may_start_over):
         say("not requeued, because nothing new was saved. --max-restarts allows to start over")
-    elif problem := SlurmJob(find_slurm_job()).requeue(interruption.bad_nodes):
+    else:
+        requeue_without(interruption.bad_nodes)
+
+
+def requeue_without(bad_nodes: list[str]) -> None:
+    if problem := SlurmJob(find_slurm_job()).requeue(bad_nodes):
         say(f"Slurm did not requeue the job: {problem}")
     else:
-        excluded = ", ".join(interruption.bad_nodes)
+        excluded = ", ".join(bad_nodes)
         say(f"requeued{excluded and ' without '}{excluded}")
 
 
