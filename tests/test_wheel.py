@@ -12,11 +12,13 @@ from types import SimpleNamespace
 import pytest
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
+from uv import find_uv_bin
 
 from keepstep.cli.main import SERVER_COMMANDS
 from keepstep.frameworks.registry import SUPPORTED, TESTED, find_untested_libraries
 from keepstep.frameworks.site.sitecustomize import PATH_LINE
 from keepstep.run.api import NOTHING_SAVED
+from keepstep.system.xxh3 import LIBRARY
 
 pytestmark = pytest.mark.slow
 
@@ -106,6 +108,39 @@ def test_the_server_adds_its_commands_and_can_create_the_database(wheels: Path, 
     assert "upgraded the database" in python(path, MAIN, "db", "upgrade", "--state-dir", str(tmp_path / "state"))
     listed = python(path, MAIN, "--help").partition("Jobs:")[2]
     assert set(SERVER_COMMANDS) - {"head", "worker"} <= {line.split()[0] for line in listed.splitlines() if line}
+
+
+COUNTS = """
+import keepstep, numpy, os
+run = keepstep.start()
+total = run.restore(total=numpy.zeros(1)).total
+while run.steps < 5:
+    if run.steps == 3 and os.environ["KEEPSTEP_GENERATION"] == "0":
+        os.kill(os.getpid(), 9)
+    total += 1
+    run.step()
+print(total)
+"""
+
+
+@pytest.mark.exhaustive
+@pytest.mark.cluster
+def test_an_installed_tool_protects_a_training_in_a_python_with_nothing_of_keepstep(wheels: Path, tmp_path: Path) -> None:
+    uv, training = find_uv_bin(), tmp_path / "training"
+    if subprocess.run([uv, "venv", "-q", "--no-python-downloads", "-p", "3.12", training], check=False).returncode:
+        pytest.skip("needs Python 3.12")
+    subprocess.run([uv, "pip", "install", "-q", "-p", training, "numpy"], check=True)
+    places = {"UV_TOOL_DIR": str(tmp_path / "tools"), "UV_TOOL_BIN_DIR": str(tmp_path / "bin")}
+    install = [uv, "tool", "install", "-q", "--python", sys.executable, "--find-links", wheels]
+    subprocess.run([*install, f"{next(wheels.glob('keepstep-*.whl'))}[server]"], env=os.environ | places, check=True)
+    (tmp_path / "train.py").write_text(COUNTS)
+    (tmp_path / LIBRARY).touch()  # it hides the system's
+    env = {"PATH": f"{tmp_path}/bin:{training}/bin:/usr/bin:/bin", "HOME": str(tmp_path), "LD_LIBRARY_PATH": str(tmp_path)}
+    command = ["keepstep", "launch", "--", "python", "train.py"]
+    first, second = (subprocess.run(command, cwd=tmp_path, env=env, capture_output=True, text=True, check=False) for _ in range(2))
+    assert (first.returncode, first.stdout) == (0, "[5.]\n"), first.stderr
+    assert "Resumed at step" in first.stderr
+    assert "has already finished" in second.stderr
 
 
 def test_the_demo_has_its_example(wheels: Path) -> None:
