@@ -13,6 +13,7 @@ from hashlib import sha256
 from itertools import filterfalse
 from pathlib import Path
 
+from api.cli.launch.terminal import say
 from keepstep.client.run_folders import LEASE_S, RECORD, RunFolder
 from keepstep.common.script_inputs import (
     FILE,
@@ -47,6 +48,7 @@ _INCIDENTAL_VARIABLE = re.compile(
     re.VERBOSE,
 )
 _REFERENCE = re.compile(r"\$\{?(?:(?:oc\.)?env:\s*)?([A-Za-z_]\w*)", re.ASCII)
+_REPLACES_MODULE_PATH = re.compile(r"^[^#\n]*\bPYTHONPATH=(?!.*\$\{?PYTHONPATH)", re.MULTILINE)
 _AT_REST = ("SUCCEEDED", "FAILED", "CANCELLED", "SUSPENDED")
 
 
@@ -60,6 +62,12 @@ def remember_configuration(
     log = InputLog(run_path.absolute() / LOG)
     entries = {} if is_new else log.entries
     files = [*map(os.path.relpath, find_named_files(command))]
+    # A new interpreter finds our hooks only there, because KeepStep is not installed in it.
+    if _REPLACES_MODULE_PATH.search("\n".join([*command, *map(_read_settings, files)])):
+        say(
+            "the command replaces PYTHONPATH, so KeepStep can neither save the training nor see "
+            "changes to its code. Keep the old value, as in PYTHONPATH=src:$PYTHONPATH"
+        )
     files += [name for kind, name in entries if kind == FILE]
     entries |= {(FILE, name): hash_file(name) for name in files}
     entries[START, "folder"] = os.getcwd()
@@ -86,7 +94,7 @@ def list_changes(run_path: Path, command: Sequence[str], variables: Mapping[str,
         current = hash_file(file)
         # A file that is gone was temporary, or is on another node.
         if baseline and current and (OUTPUT, file) not in log.entries:
-            names.update(_find_references(file))
+            names.update(_REFERENCE.findall(_read_settings(file)))
             if current != baseline and not _may_be_output(file, run_path, start["time"]):
                 changes.append(file)
     settings = _hash_settings(command, variables)
@@ -108,13 +116,13 @@ def _may_be_output(file: str, run_path: Path, started_at: float) -> bool:
     return started_at - LEASE_S <= os.path.getmtime(file) <= ended_at
 
 
-def _find_references(file: str) -> list[str]:
-    """Return the variables that a shell script or a configuration file refers to."""
+def _read_settings(file: str) -> str:
+    """Return the text of a shell script or a configuration file, and nothing for other files."""
     with suppress(OSError):
         is_readable = is_handwritten(file) and os.path.getsize(file) <= MAX_HASHED_BYTES
         if is_readable and not file.endswith(".py"):
-            return _REFERENCE.findall(Path(file).read_text(errors="replace"))
-    return []
+            return Path(file).read_text(errors="replace")
+    return ""
 
 
 def _hash_settings(command: Sequence[str], variables: Mapping[str, str]) -> dict[str, list[str]]:

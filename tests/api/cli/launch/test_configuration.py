@@ -195,6 +195,23 @@ def test_a_shell_script_counts_with_what_it_names_and_refers_to(project: Project
     assert project.changes(LR="2", EXTRA="2", SEED="2", OTHER="2") == ["model.py", "$EXTRA", "$LR", "$SEED"]
 
 
+@pytest.mark.parametrize(
+    ("line", "warns"),
+    [
+        ("export PYTHONPATH=$PWD", True),
+        ("PYTHONPATH=. python train.py", True),
+        ('PYTHONPATH=".:${PYTHONPATH}"', False),
+        ("# PYTHONPATH=.", False),
+    ],
+)
+def test_a_script_that_replaces_the_module_path_gets_a_warning(
+    project: Project, line: str, warns: bool, capfd: pytest.CaptureFixture[str]
+) -> None:
+    Path("run.sh").write_text(line)
+    remember_configuration(RUN, ["bash", "run.sh"], {}, is_new=True)
+    assert ("replaces PYTHONPATH" in capfd.readouterr().err) == warns
+
+
 def test_a_resume_sets_a_new_baseline_and_keeps_what_was_read(project: Project) -> None:
     project.launch("import model; os.getenv('LR')")
     edit("model.py")
