@@ -248,6 +248,7 @@ _PASSWORD_NAME = re.compile(
     r"|(PASS|PWD?|AUTH|CREDS?|CREDENTIALS?)_?\d*$",
     re.IGNORECASE,
 )
+_SHELL_FOLDER = re.compile(r"(OLD)?PWD=/")
 # Names of models and paths consist of words and numbers, as in Qwen2.5-7B or resnext101_32x8d.
 _RANDOM_TEXT = re.compile(
     r"""[a-z]\d+[a-z]+\d+[a-z]  # digits among letters
@@ -266,7 +267,7 @@ def select_secret_values(variables: Sequence[tuple[str, str]]) -> tuple[list[str
     secret = [
         value
         for name, value in variables
-        if _PASSWORD_NAME.search(name)
+        if (_PASSWORD_NAME.search(name) and not _SHELL_FOLDER.match(f"{name}={value}"))
         or has_url_secret(value)
         or _RANDOM_TEXT.search(value[:LONGEST_PASSWORD])
     ]

@@ -112,3 +112,7 @@ def test_a_secret_of_an_env_file_is_masked(line: str) -> None:
 )
 def test_a_setting_of_an_env_file_is_shown(line: str) -> None:
     assert mask_variable(line) == line.partition("=")[2]
+
+
+def test_the_current_folder_is_not_masked_as_a_password() -> None:
+    assert select_secret_values([("PWD", "/home/ada/project"), ("DB_PWD", "/open/sesame")])[0] == ["/open/sesame"]
