@@ -109,7 +109,7 @@ def _build_parser() -> argparse.ArgumentParser:
     nodes = "Nodes that train, or MIN:MAX. Further nodes are spares. Default: all of srun's, or 1."
     add("nnodes", nodes, type=_parse_node_range, metavar="N")
     ranks = "Ranks on each node: a number, gpu, cpu or auto. Default: 1."
-    add("nproc_per_node", ranks, type=_parse_ranks, metavar="N")
+    add("nproc_per_node", ranks, "--nproc", type=_parse_ranks, metavar="N")
     restarts = "Restarts of a script that KeepStep cannot resume. Default: 0."
     add("max_restarts", restarts, type=_parse_count, metavar="N")
     shown = "Show only the output of these local ranks, such as 0,1."
