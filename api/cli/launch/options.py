@@ -104,7 +104,7 @@ def _build_parser() -> argparse.ArgumentParser:
         if more.get("action"):
             default = default not in (None, "0")
         spellings = dict.fromkeys((*short, f"--{name.replace('_', '-')}", f"--{name}"))
-        parser.add_argument(*spellings, help=text, default=default, **more)
+        parser.add_argument(*spellings, dest=name, help=text, default=default, **more)
 
     nodes = "Nodes that train, or MIN:MAX. Further nodes are spares. Default: all of srun's, or 1."
     add("nnodes", nodes, type=_parse_node_range, metavar="N")
