@@ -449,7 +449,9 @@ class Run:
         if self._snapshots:
             status = self._snapshots.poll()
             step_seconds += self._snapshots.backlog_s  # the host did not see that time
-        if self._stop.is_requested:
+        # A script that steps on without asking ``should_stop`` can still be paused. That matters if
+        # the signal came from a scheduler, which sends it to each process.
+        if self._stop.is_requested and self._stop.state is not StopState.DUE:
             stop_at = self._stop.agree_on_step(training.job_steps, step_seconds)
             requests = requests._replace(pause_at=0, stop_at=stop_at)
         return plan_step(training.job_steps, training.is_at_safe_point, status, requests)

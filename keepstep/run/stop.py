@@ -51,6 +51,9 @@ class StopHandler:
         return self.state is StopState.SEEN
 
     def wait_for_request(self) -> None:
+        """Wait for SIGTERM. One that the script has ignored does not count."""
+        if self.state is StopState.DUE:
+            self.state = StopState.NONE
         while not self.is_requested:
             time.sleep(0.05)
 
