@@ -23,7 +23,7 @@ from api.cli.launch.stopping import FAILED, requeue
 from api.cli.launch.terminal import say
 from keepstep.client.errors import BadInput, ClientError
 from keepstep.client.run_folders import HEARTBEAT, RunFolder
-from keepstep.common.formatting import format_names
+from keepstep.common.formatting import format_bytes, format_names
 from orchestrator.cluster.processes.embedded_cluster import resolve_host
 from workers.contract.names import LOOPBACK
 from workers.system.background import start_thread
@@ -159,7 +159,9 @@ def _conclude(
     for warning in format_warnings(job["warnings"]):
         say(f"warning: {warning}")
     if supervisor.is_finished:
-        say(f"the run {job['name']} has finished")
+        size = run.count_checkpoint_bytes()
+        kept = f". Its checkpoints take {format_bytes(size)}: see `keepstep ls`" if size else ""
+        say(f"the run {job['name']} has finished{kept}")
         return 0
     step = job["checkpoint_step"] or first_step
     again = f". The same command continues from step {step}" if step else ""
