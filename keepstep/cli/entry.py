@@ -10,7 +10,10 @@ from importlib.util import find_spec
 
 
 def launch() -> None:
-    """Train in this folder in place of torchrun. It needs no server."""
+    """Train in this folder in place of torchrun. It needs no server.
+
+    `keepstep launch --help` lists its options.
+    """
     if not (find_spec("orchestrator") and find_spec("ray")):
         sys.exit("error: this environment has only the client. Install keepstep[server]")
     os.execv(sys.executable, [sys.executable, "-EPm", "api.cli.launch", *sys.argv[2:]])

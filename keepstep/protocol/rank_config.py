@@ -191,8 +191,8 @@ BACKGROUND_VARIABLE = "KEEPSTEP_BACKGROUND_MB"
 BACKGROUND_MB = 32
 RECORDS_VARIABLE = "KEEPSTEP_RECORDS_DIR"  # see ``keepstep.run.stages.caller``
 ARRAY_VARIABLE = "KEEPSTEP_ARRAY_INDEX"
-# torchrun's variables for this rank as JSON, for a launch tool inside the job's command.
 IN_PLACE_VARIABLE = "KEEPSTEP_IN_PLACE"  # set under `keepstep launch`
+# torchrun's variables for this rank as JSON, for a launch tool inside the job's command.
 TORCHRUN_VARIABLE = "KEEPSTEP_TORCHRUN"
 LAUNCH_VARIABLE = "KEEPSTEP_LAUNCH"  # tells the runs of such tools apart
 _WHOLE_NUMBER = "a whole number, 0 or more"
