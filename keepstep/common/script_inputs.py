@@ -181,6 +181,11 @@ def _watch_outputs(log: InputLog) -> None:
         if "w" in mode or "a" in mode or "+" in mode:
             note_rename(None, file)
 
+    def open_path(original: Callable[..., Any], /, *args: Any, **options: Any) -> Any:
+        file = original(*args, **options)
+        note_open(*args, **options)
+        return file
+
     def note_if_changed(path: str, modified_at: float) -> None:
         with suppress(OSError):
             if os.path.getmtime(path) != modified_at:
@@ -194,3 +199,5 @@ def _watch_outputs(log: InputLog) -> None:
         SCRIPT_INPUTS.replace(builtins, open=io.open)
         renames = {name: _WatchedBuiltin(os, name, note_rename) for name in ("rename", "replace")}
         SCRIPT_INPUTS.replace(os, **renames)
+        # The ``pathlib`` of Python 3.10 holds on to the original.
+        SCRIPT_INPUTS.wrap(Path, open=open_path)
