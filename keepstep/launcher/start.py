@@ -6,7 +6,7 @@ own modules, we sort the path so that the right ones win. The framework and the 
 original path.
 
 Under `keepstep launch`, this is the user's own Python. It may lack KeepStep, or have another
-version. It may also be too old, so this file runs on Python 3.6.
+version.
 """
 
 import os
@@ -14,16 +14,9 @@ import sys
 from importlib.machinery import PathFinder
 from importlib.util import module_from_spec
 
-_OLDEST_PYTHON = (3, 10)
-
 
 def start() -> None:
     """Import the ``main`` that the arguments select with a sorted ``sys.path``, then run it."""
-    if sys.version_info < _OLDEST_PYTHON:
-        sys.exit(
-            f"keepstep: {sys.executable} is Python {sys.version.split()[0]}, but KeepStep needs "
-            "3.10 or newer. Activate an environment with a newer Python"
-        )
     # Unless -P or -I is given, Python puts this file's folder first on the path, where our modules
     # could hide the job's. Python 3.10 has only -I.
     if not getattr(sys.flags, "safe_path", sys.flags.isolated):

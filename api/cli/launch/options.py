@@ -4,6 +4,7 @@ import argparse
 import os
 import re
 import shutil
+import subprocess
 import sys
 from pathlib import Path
 from typing import Any
@@ -12,6 +13,7 @@ from keepstep.client.errors import BadInput
 from keepstep.client.run_folders import RUNS_FOLDER
 from keepstep.launcher.command.command_line import TOOLS, is_python, split_command
 
+_IS_TOO_OLD = "import sys; sys.exit(sys.version_info < (3, 10))"
 # These say how nodes find each other, or shape torchrun's own logs and processes.
 WITHOUT_EFFECT = (
     *(TOOLS["torchrun"].ignored or "").split(),
@@ -85,6 +87,13 @@ def _find_python(program: str) -> str:
     python = next(filter(None, map(shutil.which, names)), None)
     if python is None and is_python(program):
         raise BadInput(f"{names[0]} is not on your PATH; activate your training environment")
+    if python and subprocess.call([python, "-ESc", _IS_TOO_OLD], stdin=subprocess.DEVNULL):
+        if is_python(program):
+            raise BadInput(
+                f"KeepStep needs Python 3.10 or newer, but {python} is older or does not start; "
+                "activate a newer environment"
+            )
+        python = None  # a shell script may activate a newer one
     return os.path.abspath(python or sys.executable)
 
 

@@ -107,9 +107,3 @@ def test_the_users_python_gets_only_our_keepstep_and_needs_no_library(python: Pa
 
     assert asyncio.run(case()) == ""
     assert newest_step(tmp_path / "shm") == 1
-
-
-@pytest.mark.parametrize("python", ["3.9"], indirect=True)
-def test_a_python_that_is_too_old_says_so(python: Path) -> None:
-    done = subprocess.run([python, launcher.START_SCRIPT], capture_output=True, text=True, check=False)
-    assert "but KeepStep needs 3.10 or newer" in done.stderr

@@ -2,6 +2,8 @@
 
 import os
 import shlex
+import sys
+from pathlib import Path
 
 import pytest
 
@@ -133,3 +135,12 @@ def test_the_pods_of_kubeflow_form_one_group(set_variables):
     second = allocation_of("train.py")
     assert first.group == second.group != ""
     assert (first.index, second.index) == (0, 1)
+
+
+def test_a_python_that_is_too_old_is_refused_unless_a_shell_may_choose_another(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (old := tmp_path / "old-python").write_text(f'#!/bin/sh\nexec {sys.executable} -c "import sys; sys.version_info = (3, 9); $2"')
+    old.chmod(0o755)
+    monkeypatch.setenv("PYTHON_EXEC", str(old))
+    with pytest.raises(BadInput, match=r"needs Python 3\.10 or newer"):
+        parse_options(["-m", "train"])
+    assert parse_options(["--", "bash", "run.sh"]).python == sys.executable
