@@ -38,6 +38,12 @@ class Training:
     def wait_for_step(self, step: int) -> None:
         wait_for(f"step {step}", lambda: any(each.step >= step for each in self.read_steps()), WAIT_S)
 
+    def wait_for_checkpoint(self) -> None:
+        wait_for("a checkpoint", lambda: list(self.folder.glob(".keepstep/*/jobs/*/checkpoints/*/manifest.json")), WAIT_S)
+
+    def count_starts_from_scratch(self) -> int:
+        return sum(each.step == 1 for each in self.read_steps())
+
     def wait_for_restart(self) -> None:
         wait_for("a step of new ranks", lambda: len({(each.host, each.pid) for each in self.read_steps()}) > 1, WAIT_S)
 

@@ -70,8 +70,11 @@ def assert_finishes_exactly(kubernetes: Kubernetes, namespace: str, training: Tr
 
 @pytest.mark.parametrize("index", [0, 1])
 def test_the_job_survives_a_killed_pod(kubernetes: Kubernetes, namespace: str, training: Training, index: int) -> None:
+    if index == 0:  # the snapshots do not outlive the first pod
+        training.wait_for_checkpoint()
     kubernetes.kill_pod(find_pod(kubernetes, namespace, index), namespace)
     assert_finishes_exactly(kubernetes, namespace, training)
+    assert training.count_starts_from_scratch() == 1
 
 
 @pytest.mark.parametrize("index", [0, 1])

@@ -43,12 +43,12 @@ def training(slurm: Slurm) -> Iterator[Training]:
     shutil.rmtree(training.folder)
 
 
-def submit(slurm: Slurm, options: str) -> str:
-    return slurm.run(f"cd project; OMP_NUM_THREADS=1 sbatch --parsable {options} train.sbatch").strip()
+def submit(slurm: Slurm, options: str, loop: str = "stops") -> str:
+    return slurm.run(f"cd project; LOOP={loop} OMP_NUM_THREADS=1 sbatch --parsable {options} train.sbatch").strip()
 
 
-def start(slurm: Slurm, training: Training, options: str) -> str:
-    job = submit(slurm, options)
+def start(slurm: Slurm, training: Training, options: str, loop: str = "stops") -> str:
+    job = submit(slurm, options, loop)
     training.wait_for_step(FAULT_STEP)
     return job
 
@@ -112,23 +112,29 @@ def test_without_a_spare_the_job_is_requeued_without_the_lost_node(slurm: Slurm,
 
 def test_the_job_is_requeued_when_its_first_node_is_lost(slurm: Slurm, training: Training) -> None:
     job = start(slurm, training, WITHOUT_A_SPARE)
-    slurm.power_off(host_number(slurm.describe(job)["BatchHost"]))
+    training.wait_for_checkpoint()
+    lost = slurm.describe(job)["BatchHost"]
+    slurm.power_off(host_number(lost))
     training.wait_for_restart()
     assert_finishes_exactly(slurm, training, job)
     assert slurm.describe(job)["Restarts"] == "1"
+    assert slurm.describe(job)["ExcNodeList"] == lost
+    assert training.count_starts_from_scratch() == 1
 
 
-def test_a_preempted_job_saves_in_its_grace_time_and_continues_later(slurm: Slurm, training: Training) -> None:
-    job = start(slurm, training, WITH_A_SPARE)
+@pytest.mark.parametrize(("loop", "most_repeated"), [("stops", VERIFIED_STEPS), ("loads", FAULT_STEP - 1)])
+def test_a_preempted_job_saves_in_its_grace_time_and_continues(slurm: Slurm, training: Training, loop: str, most_repeated: int) -> None:
+    """Slurm signals every process, and that kills a data loader's workers."""
+    job = start(slurm, training, WITH_A_SPARE, loop)
     slurm.run("sbatch --partition=urgent --nodes=3 --exclusive --output=/dev/null --wrap=true")
     training.wait_for_restart()
     assert_finishes_exactly(slurm, training, job)
     assert slurm.describe(job)["Restarts"] == "1"
-    assert training.count_repeated_steps() <= VERIFIED_STEPS
+    assert training.count_repeated_steps() <= most_repeated
 
 
 def test_a_job_saves_before_its_time_limit_and_requeues_itself(slurm: Slurm, training: Training) -> None:
-    job = start(slurm, training, f"{WITHOUT_A_SPARE} --time=1")
+    job = start(slurm, training, f"{WITHOUT_A_SPARE} --time=2")
     training.wait_for_restart()
     assert_finishes_exactly(slurm, training, job)
     assert training.count_repeated_steps() <= VERIFIED_STEPS * int(slurm.describe(job)["Restarts"])

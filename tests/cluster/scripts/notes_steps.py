@@ -1,4 +1,7 @@
-"""DDP with dropout that crawls until the file ``hurry`` exists. It notes each step and the final weights in files of its folder."""
+"""DDP with dropout that crawls until the file ``hurry`` exists. It notes each step and the final weights in files of its folder.
+
+$LOOP is `stops` for a loop that asks ``run.should_stop``, and `loads` for one that needs a data loader's worker.
+"""
 
 import hashlib
 import json
@@ -23,7 +26,10 @@ data = Batches((inputs, inputs.sin()), 16, seed=1)
 run.restore(model=model, optimizer=optimizer, data=data)
 task = os.environ.get("SLURM_ARRAY_TASK_ID", "0")
 batches = data.forever()
-while run.steps < STEPS:
+loop = os.environ.get("LOOP")
+loaded = iter(torch.utils.data.DataLoader(range(STEPS), num_workers=int(loop == "loads"), generator=torch.Generator()))
+while run.steps < STEPS and not (loop == "stops" and run.should_stop):
+    next(loaded)
     features, targets = next(batches)
     optimizer.zero_grad()
     torch.nn.functional.mse_loss(model(features), targets).backward()
@@ -32,7 +38,7 @@ while run.steps < STEPS:
         notes.write(json.dumps({"step": run.steps + 1, "host": socket.gethostname(), "pid": os.getpid()}) + "\n")
     time.sleep(0 if os.path.exists("hurry") else 0.5)
     run.step()
-if run.rank == 0:
+if run.rank == 0 and run.steps == STEPS:
     Path(f"weights-{task}").write_text(
         hashlib.sha256(b"".join(each.detach().numpy().tobytes() for each in network.parameters())).hexdigest()
     )
