@@ -34,6 +34,8 @@ SHOWN_EVENTS = WARNINGS.keys() - NOTE_REASONS | {
     EventReason.STATE_UNUSABLE,
     Reason.STORAGE_UNAVAILABLE,
 }
+# They would announce a move or a restart that never comes. Slurm's signal may also end the ranks.
+ECHOES_OF_STOP = {EventReason.NODES_CHANGED, EventReason.FAILURE}
 
 
 class JobSupervisor:
@@ -114,7 +116,7 @@ class JobSupervisor:
         self.job = job = self._client.get(self.job["id"])
         for event in self._queries.events_after(job["id"], self._last_event, 1000):
             self._last_event = event.id or 0
-            if event.reason in SHOWN_EVENTS:
+            if event.reason in SHOWN_EVENTS - (ECHOES_OF_STOP if self.interruption else set()):
                 say(event.message)
         if job["step"] and job["protection"] == "none" and not self._has_explained_protection:
             self._has_explained_protection = True

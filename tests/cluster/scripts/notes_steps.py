@@ -27,7 +27,8 @@ run.restore(model=model, optimizer=optimizer, data=data)
 task = os.environ.get("SLURM_ARRAY_TASK_ID", "0")
 batches = data.forever()
 loop = os.environ.get("LOOP")
-loaded = iter(torch.utils.data.DataLoader(range(STEPS), num_workers=int(loop == "loads"), generator=torch.Generator()))
+workers = {"num_workers": 1, "multiprocessing_context": "fork"} if loop == "loads" else {}
+loaded = iter(torch.utils.data.DataLoader(range(STEPS), generator=torch.Generator(), **workers))
 while run.steps < STEPS and not (loop == "stops" and run.should_stop):
     next(loaded)
     features, targets = next(batches)
