@@ -14,7 +14,7 @@ def main() -> None:
     rank = dist.get_rank()
     training = Training(rank, FOLDER)
     step = training.load(FILE) if os.path.exists(FILE) else 0
-    while True:
+    while step != int(os.environ.get("BENCH_STEPS", -1)):
         step += 1
         training.train()
         if rank == 0:
