@@ -342,6 +342,16 @@ class LauncherClient:
         command = rank_command(spec.framework, spec.command)
         return parse_python(command, self.runtime.python) is not None
 
+    @property
+    def _has_untried_runtime(self) -> bool:
+        """Whether a launcher that fails to start shows a fault of the job, and not of the node.
+
+        The job has brought its runtime, and no generation has run in it. The caller of a job in
+        place may have activated another one since.
+        """
+        spec = self._context.spec
+        return bool(spec.in_place) or (spec.runtime is not None and spec.first_generation == 0)
+
     # start and end
 
     def report_to(self, listener: RankListener) -> None:
@@ -456,10 +466,7 @@ class LauncherClient:
         spec = self._context.spec
         self.ready = report.problem is None
         self.problem = report.problem
-        # If the launcher fails in a runtime that the job has brought, and no generation has run in
-        # it yet, that runtime lacks the framework. Then the job is at fault, and not the node.
-        has_untried_runtime = spec.runtime is not None and spec.first_generation == 0
-        self.job_is_at_fault = report.bad_command or (has_untried_runtime and not self.ready)
+        self.job_is_at_fault = report.bad_command or (self._has_untried_runtime and not self.ready)
         # This says why each rank needs a new interpreter. It is None if ranks can be forked.
         why_cold = report.cold
         if FRAMEWORKS[spec.framework].preload and not self._runs_python:
@@ -507,6 +514,9 @@ class LauncherClient:
             with contextlib.suppress(OSError):  # a cleaner of /dev/shm may have deleted the file
                 output = read_job_text(self._context.shm_files.launcher_output())
             last_output = output.strip()[-OUTPUT_CHARACTERS:] or "no output"
+            if self._context.caller:
+                last_output = "see its output above"
+                self.job_is_at_fault = True
             exits = f"the job's Python exited {self._early_exits} times before it was ready"
             self.problem = f"{exits}, at last with {code}: {last_output}"
 
