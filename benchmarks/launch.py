@@ -60,7 +60,9 @@ def main() -> None:
         samples["until the first call", "bare Ray"].append(time_bare_ray())
     for name, system in {"keepstep launch": Launch(), "a server": replace(SYSTEMS["api"], nodes=1)}.items():
         with tempfile.TemporaryDirectory(prefix="ks-bench-") as folder:
-            samples["from a kill to the next step", name] = recovery.measure(system, Path(folder), args.ranks, 1, args.rounds + 1).recoveries
+            samples["from a kill to the next step", name] = recovery.measure(
+                system, Path(folder), args.ranks, 1, args.rounds + 1
+            ).recoveries
     print("| | | seconds: median / min / max |\n|---|---|---|")
     for (phase, name), seconds in sorted(samples.items()):
         print(f"| {phase} | {name} | {recovery.spread(seconds[1:], 2)} |")

@@ -166,7 +166,8 @@ def _conclude(
     step = job["checkpoint_step"] or first_step
     again = f". The same command continues from step {step}" if step else ""
     if interruption is None:
-        say(f"the run {job['name']} is {job['state']}: {job['message'].removesuffix('.')}{again}")
+        cause = "" if supervisor.has_told_cause else f": {job['message'].removesuffix('.')}"
+        say(f"the run {job['name']} is {job['state']}{cause}{again}")
         return FAILED
     say(f"the run {job['name']} has stopped before its end{again}")
     if interruption.wants_requeue and find_slurm_job():

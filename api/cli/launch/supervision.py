@@ -24,6 +24,7 @@ LOOK_S = 2.0  # at the latest
 RECORD_S = 15.0
 SAVE_S = 20.0  # besides the steps until a pause, and the write
 SIGNAL_DELAY_S = 2.0  # until we notice one that the ranks have got too
+SAME_START = 40  # characters
 # Ranks print their own warnings.
 SHOWN_EVENTS = WARNINGS.keys() - NOTE_REASONS | {
     EventReason.FAILURE,
@@ -51,6 +52,7 @@ class JobSupervisor:
     ) -> None:
         self.job = job
         self.interruption: Interruption | None = None
+        self._last_shown = ""
         self._client = client
         self._control = control
         self._run = run
@@ -71,6 +73,11 @@ class JobSupervisor:
             return False
         ended_at = datetime.fromisoformat(self.job["ended_at"] or "").timestamp()
         return not self.interruption or ended_at < self.interruption.signaled_at - SIGNAL_DELAY_S
+
+    @property
+    def has_told_cause(self) -> bool:
+        """Whether the last event that the user has seen begins like the job's message."""
+        return self._last_shown.lower().startswith(self.job["message"][:SAME_START].lower())
 
     def follow(self, node: LaunchNode, peers: Peers) -> None:
         """Return once the job has ended or stopped. Raises Interrupted after a second Ctrl-C."""
@@ -118,6 +125,7 @@ class JobSupervisor:
             self._last_event = event.id or 0
             if event.reason in SHOWN_EVENTS - (ECHOES_OF_STOP if self.interruption else set()):
                 say(event.message)
+                self._last_shown = event.message
         if job["step"] and job["protection"] == "none" and not self._has_explained_protection:
             self._has_explained_protection = True
             texts = (job["protection_reason"], job["protection_cost"], job["protection_remedy"])
