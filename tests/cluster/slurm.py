@@ -72,8 +72,13 @@ class Slurm:
             self.hosts.run(number, "find /tmp /dev/shm -user ada -delete")
 
     def list_leftovers(self) -> list[str]:
-        """Return ada's processes and temporary files on the machines that have power, except PyTorch's own cache."""
-        script = "pgrep --list-full --euid ada || true; find /tmp /dev/shm -user ada -prune ! -name 'torchinductor_*' -print"
+        """Return ada's processes and temporary files on the machines that have power.
+
+        PyTorch's cache and the folders of a data loader's killed workers do not count, because they also stay under torchrun.
+        """
+        script = (
+            "pgrep --list-full --euid ada || true; find /tmp /dev/shm -user ada -prune ! -name 'torchinductor_*' ! -name 'pymp-*' -print"
+        )
         return [f"host-{number}: {line}" for number in sorted(self._powered) for line in self.hosts.run(number, script).splitlines()]
 
     def wait_until_idle(self) -> None:
