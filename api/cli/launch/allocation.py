@@ -52,6 +52,7 @@ def read_allocation(options: LaunchOptions) -> Allocation:
     fewest, most = (1, 1) if options.standalone else options.nnodes or (tasks, tasks)
     pod_index = env.get("JOB_COMPLETION_INDEX", "")
     count = most
+    index: int | None
     if tasks > 1 and not options.standalone:
         count = int(env["SLURM_STEP_NUM_NODES"])
         if tasks != count or count < fewest:

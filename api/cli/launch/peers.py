@@ -95,7 +95,8 @@ def follow_first_node(runs_folder: Path, allocation: Allocation, caller: Caller)
     request = _locate(runs_folder, allocation) / f"{secrets.token_hex(8)}.request"
     answer_file = request.with_suffix(".answer")
     answer: dict[str, Any] = {}
-    node = beat_at = None
+    node = None
+    beat_at = 0.0
     # Under Slurm, no other first node will come.
     patience_s = LEASE_S if find_slurm_job() else JOIN_S
     deadline = time.monotonic() + JOIN_S
