@@ -2,6 +2,7 @@
 
     NAME/jobs/ID/              a job's checkpoints and logs; the newest job is the current one
     NAME/jobs/ID/launch.json   its ``JobRecord``
+    NAME/inputs/N.jsonl        the code and configuration that the run's Nth launch has used
     NAME/launches/N/           the state folder of the server of the run's Nth launch
 
 SQLite's locks and WAL do not work between machines. So no database is opened by a second process:
@@ -55,6 +56,7 @@ class JobRecord:
     is_finished: bool  # a job that was interrupted may have SUCCEEDED without that
     allocation: str  # the scheduler's name for the job that ran it last, or empty
     requeues: int  # how often the scheduler had restarted that by then
+    inputs: str = ""  # the file in `inputs/` of the launch that ran it last
 
 
 @dataclass(frozen=True)

@@ -1,7 +1,8 @@
 """Remembers the code and configuration of a run, and finds what has changed since.
 
 A false alarm costs as much as a miss: a finished run would train again and overwrite its result.
-Call both functions in the user's folder.
+Each launch writes its own baseline, which counts only once a job's record names it. So a launch
+that ends before its job starts changes nothing. Call both functions in the user's folder.
 """
 
 import os
@@ -12,6 +13,7 @@ from contextlib import suppress
 from hashlib import sha256
 from itertools import filterfalse
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from api.cli.launch.terminal import say
 from keepstep.client.run_folders import LEASE_S, RECORD, RunFolder
@@ -31,7 +33,10 @@ from keepstep.common.secrets import find_secrets
 from keepstep.frameworks.site.sitecustomize import READS_VARIABLE
 from keepstep.protocol.node_files import write_atomically
 
-LOG = "inputs.jsonl"
+if TYPE_CHECKING:
+    from keepstep.schemas import Job
+
+INPUTS = "inputs"
 ARGUMENTS = "the arguments"
 # These differ by allocation, node or login, or a launcher sets them.
 _INCIDENTAL_VARIABLE = re.compile(
@@ -53,14 +58,17 @@ _AT_REST = ("SUCCEEDED", "FAILED", "CANCELLED", "SUSPENDED")
 
 
 def remember_configuration(
-    run_path: Path, command: Sequence[str], variables: Mapping[str, str], is_new: bool
+    run: RunFolder, inputs: str, command: Sequence[str], variables: Mapping[str, str], is_new: bool
 ) -> dict[str, str]:
-    """Make the present state the baseline, and return the variables that the ranks need.
+    """Write the present state to the baseline ``inputs``. Return the variables for the ranks.
 
     ``is_new``: forget what the run's earlier jobs have read.
     """
-    log = InputLog(run_path.absolute() / LOG)
-    entries = {} if is_new else log.entries
+    folder = run.path.absolute() / INPUTS
+    in_use = [folder / record.inputs for record in run.read_records()]
+    for unused in set(folder.glob("*")).difference(in_use):
+        unused.unlink(missing_ok=True)
+    entries = {} if is_new else InputLog(in_use[-1]).entries
     files = [*map(os.path.relpath, find_named_files(command))]
     # A new interpreter finds our hooks only there, because KeepStep is not installed in it.
     if _REPLACES_MODULE_PATH.search("\n".join([*command, *map(_read_settings, files)])):
@@ -73,19 +81,19 @@ def remember_configuration(
     entries[START, "folder"] = os.getcwd()
     entries[START, "time"] = time.time()
     entries[START, "settings"] = _hash_settings(command, variables)
-    run_path.mkdir(parents=True, exist_ok=True)
+    folder.mkdir(parents=True, exist_ok=True)
     lines = b"".join(encode_entry(*key, value) for key, value in entries.items())
-    write_atomically(log.path, lines, mode=0o600, fsync=True)
-    return {READS_VARIABLE: str(log.path)}
+    write_atomically(folder / inputs, lines, mode=0o600, fsync=True)
+    return {READS_VARIABLE: str(folder / inputs)}
 
 
-def list_changes(run_path: Path, command: Sequence[str], variables: Mapping[str, str]) -> list[str]:
-    """Return short names of what differs from the baseline, such as `model.py` or `$LR`.
+def list_changes(run: RunFolder, command: Sequence[str], variables: Mapping[str, str]) -> list[str]:
+    """Return short names of what differs from the newest job, such as `model.py` or `$LR`.
 
     Call it before this launch writes a ``JobRecord``.
     """
-    log = InputLog(run_path / LOG)
-    if not log.entries:
+    record = next(reversed(run.read_records()), None)
+    if not record or not (log := InputLog(run.path / INPUTS / record.inputs)).entries:
         return []
     start = log.select(START)
     changes = []
@@ -95,7 +103,7 @@ def list_changes(run_path: Path, command: Sequence[str], variables: Mapping[str,
         # A file that is gone was temporary, or is on another node.
         if baseline and current and (OUTPUT, file) not in log.entries:
             names.update(_REFERENCE.findall(_read_settings(file)))
-            if current != baseline and not _may_be_output(file, run_path, start["time"]):
+            if current != baseline and not _may_be_output(file, run, record.job, start["time"]):
                 changes.append(file)
     settings = _hash_settings(command, variables)
     for name in (ARGUMENTS, *(f"${name}" for name in sorted(names))):
@@ -104,13 +112,11 @@ def list_changes(run_path: Path, command: Sequence[str], variables: Mapping[str,
     return changes
 
 
-def _may_be_output(file: str, run_path: Path, started_at: float) -> bool:
+def _may_be_output(file: str, run: RunFolder, job: Job, started_at: float) -> bool:
     """Whether the run may have written a changed file, but was killed before it recorded that."""
-    records = RunFolder(run_path).read_records()
-    if is_handwritten(file) or not records:
+    if is_handwritten(file):
         return False
-    job = records[-1].job
-    last_seen_at = (run_path / "jobs" / job["id"] / RECORD).stat().st_mtime
+    last_seen_at = (run.path / "jobs" / job["id"] / RECORD).stat().st_mtime
     ended_at = last_seen_at if job["state"] in _AT_REST else last_seen_at + LEASE_S
     # A file that was moved here keeps its old time. The file server's clock may be behind ours.
     return started_at - LEASE_S <= os.path.getmtime(file) <= ended_at

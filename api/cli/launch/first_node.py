@@ -22,7 +22,7 @@ from api.cli.launch.peers import Peers
 from api.cli.launch.stopping import FAILED, requeue
 from api.cli.launch.terminal import say
 from keepstep.client.errors import BadInput, ClientError
-from keepstep.client.run_folders import HEARTBEAT, RunFolder
+from keepstep.client.run_folders import HEARTBEAT, JobRecord, RunFolder
 from keepstep.common.formatting import format_bytes, format_names
 from orchestrator.cluster.processes.embedded_cluster import resolve_host
 from workers.contract.names import LOOPBACK
@@ -58,7 +58,7 @@ def lead_launch(
     with ExitStack() as stack:
         stack.callback(end_heartbeat, state_dir / HEARTBEAT)
         record = next(reversed(run.read_records()), None)
-        changes = list_changes(run.path, options.command, caller.variables) if record else []
+        changes = list_changes(run, options.command, caller.variables)
         start = runs.decide_start(record, changes, options, allocation)
         if record and start is runs.Start.NONE:
             run.write_record(
@@ -67,7 +67,8 @@ def lead_launch(
             say(f"the run {run.path.name} has already finished. To train again, add --fresh")
             return 0
         is_new = start is runs.Start.NEW
-        variables = remember_configuration(run.path, options.command, caller.variables, is_new)
+        inputs = f"{state_dir.name}.jsonl"
+        variables = remember_configuration(run, inputs, options.command, caller.variables, is_new)
         caller = replace(caller, variables=caller.variables | variables)
         # A login node must be able to reach the server.
         host = (
@@ -98,7 +99,8 @@ def lead_launch(
         begins = f"continues from step {first_step}" if first_step else "starts from its beginning"
         despite = f", with changes to {format_names(changes)}" if changes and not is_new else ""
         say(f"the run {run.path.name} {begins}{despite}")
-        supervisor = JobSupervisor(client, server.control, run, allocation, job)
+        own_record = JobRecord(job, False, allocation.id, allocation.requeues, inputs)
+        supervisor = JobSupervisor(client, server.control, run, allocation, own_record)
         supervisor.follow(node, peers)
         with suppress(ClientError, OSError):
             job_start.remove_superseded_checkpoints(client, supervisor.job)

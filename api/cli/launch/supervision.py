@@ -4,6 +4,7 @@ import math
 import signal
 import time
 from contextlib import suppress
+from dataclasses import replace
 from datetime import datetime
 
 from api.cli.launch.allocation import Allocation, SlurmJob, find_slurm_job
@@ -16,7 +17,6 @@ from keepstep.client.errors import ApiError, ServerDown
 from keepstep.client.run_folders import JobRecord, RunFolder
 from keepstep.protocol.notes import NOTE_REASONS
 from keepstep.protocol.reasons import WARNINGS, EventReason, Reason
-from keepstep.schemas import Job
 from orchestrator.bootstrap import ControlPlane
 from orchestrator.errors import Unavailable
 
@@ -48,9 +48,10 @@ class JobSupervisor:
         control: ControlPlane,
         run: RunFolder,
         allocation: Allocation,
-        job: Job,
+        record: JobRecord,
     ) -> None:
-        self.job = job
+        self.job = job = record.job
+        self.record = record
         self.interruption: Interruption | None = None
         self._last_shown = ""
         self._client = client
@@ -167,9 +168,7 @@ class JobSupervisor:
         job = self.job
         facts = (job["state"], job["checkpoint_step"], job["protection"], time.time() // RECORD_S)
         if facts != self._recorded:
-            record = JobRecord(
-                job, self.is_finished, self._allocation.id, self._allocation.requeues
-            )
+            self.record = replace(self.record, job=job, is_finished=self.is_finished)
             with suppress(OSError):  # the job outlasts an outage of its storage
-                self._run.write_record(record)
+                self._run.write_record(self.record)
                 self._recorded = facts

@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+import shutil
 import subprocess
 import sys
 import time
@@ -9,13 +10,14 @@ from pathlib import Path
 
 import pytest
 
-from api.cli.launch.configuration import LOG, list_changes, remember_configuration
+from api.cli.launch.configuration import INPUTS, list_changes, remember_configuration
 from keepstep.client.run_folders import JobRecord, RunFolder
 from keepstep.common.script_inputs import MAX_HASHED_BYTES
 from keepstep.frameworks.site.sitecustomize import FOLDER
 from tests.workers.local_ranks import ranked
 
-RUN = Path(".keepstep/train")
+RUN = RunFolder(Path(".keepstep/train"))
+LOG = RUN.path / INPUTS / "1.jsonl"
 KILL = "; os.kill(os.getpid(), 9)"
 
 
@@ -24,16 +26,24 @@ class Project:
 
     def __init__(self) -> None:
         self.command = ["python", "train.py"]
+        self._launches = 0
+
+    def prepare(self, is_new: bool = True, **variables: str) -> dict[str, str]:
+        self._launches += 1
+        return remember_configuration(RUN, f"{self._launches}.jsonl", self.command, variables, is_new)
+
+    def record(self, state: str, job_id: str = "job-1") -> None:
+        job = {"id": job_id, "created_at": job_id, "state": state}
+        RUN.write_record(JobRecord(job, state == "SUCCEEDED", "", 0, inputs=f"{self._launches}.jsonl"))
 
     def launch(self, script: str = "", *arguments: str, is_new: bool = True, rank: int = 0, **variables: str) -> None:
         Path("train.py").write_text(f"import os, sys, pathlib\n{script}")
         self.command += arguments
-        added = remember_configuration(RUN, self.command, variables, is_new)
+        added = self.prepare(is_new, **variables)
         path = f"{Path(sys.executable).parent}:/usr/bin:/bin"
         code = subprocess.call(self.command, env={"PYTHONPATH": FOLDER, "KEEPSTEP_RANK": str(rank), "PATH": path} | variables | added)
         assert code == (-9 if KILL in script else 0)
-        job = {"id": "job-1", "created_at": "", "state": "RUNNING" if code else "SUCCEEDED"}
-        RunFolder(RUN).write_record(JobRecord(job, not code, "", 0))
+        self.record("RUNNING" if code else "SUCCEEDED")
 
     def changes(self, **variables: str) -> list[str]:
         return list_changes(RUN, self.command, variables)
@@ -67,15 +77,15 @@ def test_the_script_and_its_imported_modules_count_even_after_a_kill(project: Pr
     for name in ("train.py", "model.py", "unused.py"):
         edit(name)
     assert project.changes() == ["model.py", "train.py"]
-    assert "csv" not in (RUN / LOG).read_text()
+    assert "csv" not in LOG.read_text()
 
 
 @pytest.mark.parametrize("word", ["a.yaml", "--config=a.yaml", "key=b.yaml,a.yaml", "@a.yaml"])
 def test_a_named_file_counts_even_if_it_was_edited_during_the_run(project: Project, word: str) -> None:
     project.command.append(word)
-    remember_configuration(RUN, project.command, {}, is_new=True)
+    project.prepare()
     edit("a.yaml", after_s=0)
-    RunFolder(RUN).write_record(JobRecord({"id": "job-1", "created_at": "", "state": "RUNNING"}, False, "", 0))
+    project.record("RUNNING")
     assert project.changes() == ["a.yaml"]
 
 
@@ -183,7 +193,7 @@ def test_a_batch_job_may_put_its_id_into_values(project: Project) -> None:
 
 def test_no_value_is_stored(project: Project) -> None:
     project.launch("os.getenv('LR')", "--word=confidential", LR="confidential")
-    assert "confidential" not in (RUN / LOG).read_text()
+    assert "confidential" not in LOG.read_text()
 
 
 def test_a_shell_script_counts_with_what_it_names_and_refers_to(project: Project) -> None:
@@ -208,7 +218,7 @@ def test_a_script_that_replaces_the_module_path_gets_a_warning(
     project: Project, line: str, warns: bool, capfd: pytest.CaptureFixture[str]
 ) -> None:
     Path("run.sh").write_text(line)
-    remember_configuration(RUN, ["bash", "run.sh"], {}, is_new=True)
+    remember_configuration(RUN, LOG.name, ["bash", "run.sh"], {}, is_new=True)
     assert ("replaces PYTHONPATH" in capfd.readouterr().err) == warns
 
 
@@ -228,19 +238,40 @@ def test_a_new_job_forgets_what_was_read_and_only_rank_0_records(project: Projec
     assert project.changes(OLD="2", NEW="2") == (["$NEW"] if rank == 0 else [])
 
 
+@pytest.mark.parametrize("is_new", [True, False])
+def test_a_launch_that_ends_before_its_job_starts_hides_no_change(project: Project, is_new: bool) -> None:
+    project.launch("import model")
+    edit("model.py")
+    project.prepare(is_new)
+    project.prepare(is_new)
+    assert project.changes() == ["model.py"]
+    assert sorted(os.listdir(LOG.parent)) == ["1.jsonl", "3.jsonl"]
+
+
+def test_after_a_deletion_the_earlier_job_counts(project: Project) -> None:
+    project.launch()
+    edit("train.py")
+    project.prepare()
+    project.record("SUCCEEDED", "job-2")
+    assert project.changes() == []
+    shutil.rmtree(RUN.path / "jobs" / "job-2")
+    assert project.changes() == ["train.py"]
+
+
 def test_a_line_that_was_cut_off_hides_no_other(project: Project) -> None:
-    project.launch(f"open('{RUN / LOG}', 'a').write('\\n[\"vari'); os.getenv('LR')")
+    project.launch(f"open('{LOG}', 'a').write('\\n[\"vari'); os.getenv('LR')")
     assert project.changes(LR="2") == ["$LR"]
 
 
 @pytest.mark.slow
 def test_a_fork_of_the_launcher_records(project: Project, tmp_path: Path) -> None:
     async def case() -> None:
-        added = remember_configuration(RUN, project.command, {}, is_new=True)
+        added = project.prepare()
         async with ranked(tmp_path, "import os, model; os.getenv('LR')", env=added) as one:
             await one.all_ended()
 
     asyncio.run(case())
+    project.record("SUCCEEDED")
     edit("model.py")
     assert project.changes(LR="2") == ["model.py", "$LR"]
 
