@@ -9,7 +9,7 @@ import time
 from contextlib import suppress
 from dataclasses import dataclass
 
-from api.cli.launch.options import LaunchOptions
+from api.cli.launch.options import LaunchOptions, name_script
 from keepstep.client.discovery import process_start_time
 from keepstep.client.errors import BadInput
 
@@ -70,7 +70,9 @@ def read_allocation(options: LaunchOptions) -> Allocation:
                 "the same --rdzv-endpoint",
                 field="--nnodes",
             )
-        group = f"{meeting_point} {options.master_port} {options.rdzv_id}"
+        # Not the arguments: they may differ by node, or hold a date.
+        training = options.name or name_script(options.command)
+        group = f"{meeting_point} {options.master_port} {options.rdzv_id} {training}"
         index = int(pod_index) if pod_index and options.node_rank is None else options.node_rank
     else:
         group, index = "", 0

@@ -57,6 +57,8 @@ def lead_launch(
     state_dir = runs.begin_launch(run)
     with ExitStack() as stack:
         stack.callback(end_heartbeat, state_dir / HEARTBEAT)
+        heartbeat = str(state_dir.relative_to(options.state_dir) / HEARTBEAT)
+        peers.claim(heartbeat)
         record = next(reversed(run.read_records()), None)
         changes = list_changes(run, options.command, caller.variables)
         start = runs.decide_start(record, changes, options, allocation)
@@ -83,7 +85,6 @@ def lead_launch(
         from keepstep.client.client import Client
 
         head, _ = node.open()
-        heartbeat = str(state_dir.relative_to(options.state_dir) / HEARTBEAT)
         name = node.running["name"]
         peers.answer(head=head, token=token, variables=variables, heartbeat=heartbeat, name=name)
         spec = job_start.build_spec(options, allocation, run.path.name, node.running["gpus"])

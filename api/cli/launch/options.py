@@ -73,6 +73,12 @@ def parse_options(words: list[str]) -> LaunchOptions:
     return options
 
 
+def name_script(command: list[str]) -> str:
+    scripts = [Path(word).stem for word in command if word.endswith((".py", ".sh"))]
+    module = command[2:3] if command[:2] == ["python", "-m"] else []
+    return next(filter(NAME.fullmatch, (*module, *scripts, Path(command[0]).name)), "run")[:60]
+
+
 def _split_line(line: str) -> list[str]:
     try:
         return split_command(line) or [line]

@@ -10,7 +10,7 @@ from enum import Enum, auto
 from pathlib import Path
 
 from api.cli.launch.allocation import Allocation
-from api.cli.launch.options import NAME, LaunchOptions
+from api.cli.launch.options import LaunchOptions, name_script
 from api.cli.launch.terminal import pause, say
 from keepstep.client.errors import BadInput
 from keepstep.client.run_folders import HEARTBEAT, LEASE_S, JobRecord, RunFolder, list_runs
@@ -45,18 +45,12 @@ def find_run(options: LaunchOptions, allocation: Allocation) -> RunFolder:
     """Return the run that this command starts or continues. Raises BadInput."""
     folder = os.path.relpath(os.getcwd(), options.state_dir)  # projects may share a --state-dir
     digest = hashlib.sha256(ascii((folder, options.command)).encode()).hexdigest()[:8]
-    name = options.name or f"{_name_script(options.command)}-{digest}"
+    name = options.name or f"{name_script(options.command)}-{digest}"
     run = RunFolder(options.state_dir / "-".join(filter(None, (name, allocation.task))))
     may_be_requeue = allocation.id and allocation.requeues
     if options.name or not may_be_requeue or run.read_records():
         return run
     return _find_requeued_run(options, allocation) or run
-
-
-def _name_script(command: list[str]) -> str:
-    scripts = [Path(word).stem for word in command if word.endswith((".py", ".sh"))]
-    module = command[2:3] if command[:2] == ["python", "-m"] else []
-    return next(filter(NAME.fullmatch, (*module, *scripts, Path(command[0]).name)), "run")[:60]
 
 
 def _find_requeued_run(options: LaunchOptions, allocation: Allocation) -> RunFolder | None:
@@ -75,7 +69,7 @@ def _find_requeued_run(options: LaunchOptions, allocation: Allocation) -> RunFol
         run: len(set(record.job["spec"]["command"]) ^ set(options.command))
         for record, run in own
         if record.job["created_at"] > max(passed, default="")
-        and _name_script(record.job["spec"]["command"]) == _name_script(options.command)
+        and name_script(record.job["spec"]["command"]) == name_script(options.command)
     }
     closest = [run for run, count in differences.items() if count == min(differences.values())]
     if len(closest) > 1:

@@ -137,6 +137,13 @@ def test_the_pods_of_kubeflow_form_one_group(set_variables):
     assert (first.index, second.index) == (0, 1)
 
 
+def test_other_scripts_and_names_at_one_endpoint_are_other_groups_but_other_arguments_are_not():
+    lines = ["train.py --out a", "train.py --out b", "-m evaluate", "--name other train.py"]
+    groups = [allocation_of(f"--nnodes 2 --rdzv-endpoint first:1 {line}").group for line in lines]
+    assert groups[0] == groups[1]
+    assert len(set(groups)) == 3
+
+
 def test_a_python_that_is_too_old_is_refused_unless_a_shell_may_choose_another(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (old := tmp_path / "old-python").write_text(f'#!/bin/sh\nexec {sys.executable} -c "import sys; sys.version_info = (3, 9); $2"')
     old.chmod(0o755)

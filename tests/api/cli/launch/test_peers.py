@@ -3,6 +3,7 @@
 import os
 import socket
 import time
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -30,7 +31,7 @@ def requests(tmp_path, monkeypatch):
     monkeypatch.setenv("SLURM_JOB_ID", "7")
     monkeypatch.setenv("SLURM_JOB_NUM_NODES", "2")
     monkeypatch.setenv("SHOWN", "JobState=RUNNING NumNodes=2")
-    for name, seconds in {"LEASE_S": PATIENCE_S, "JOIN_S": PATIENCE_S, "POLL_S": 0.02}.items():
+    for name, seconds in {"LEASE_S": PATIENCE_S, "JOIN_S": PATIENCE_S, "POLL_S": 0.02, "TWIN_S": 0.2}.items():
         monkeypatch.setattr(peers, name, seconds)
     return tmp_path / "requests"
 
@@ -44,12 +45,13 @@ def invitation(tmp_path):
         yield {"head": f"127.0.0.1:{unused.getsockname()[1]}", "heartbeat": "heartbeat", "name": "first"}
 
 
-def follow(runs_folder: Path) -> int:
-    return peers.follow_first_node(runs_folder, ALLOCATION, Caller(str(runs_folder), "python", {}, None))
+def follow(runs_folder: Path, allocation: Allocation = ALLOCATION) -> int:
+    return peers.follow_first_node(runs_folder, allocation, Caller(str(runs_folder), "python", {}, None))
 
 
 def invite_follower(runs_folder: Path, invitation):
     first = peers.Peers(runs_folder, ALLOCATION)
+    first.claim("heartbeat")
     following = start_thread(follow, runs_folder)
     first.answer(**invitation)
     first.wait()
@@ -89,3 +91,36 @@ def test_a_folder_that_is_not_shared_causes_no_requeue(tmp_path, requests):
     with pytest.raises(BadInput, match="share"):
         follow(tmp_path)
     assert requests.read_text() == ""
+
+
+@pytest.fixture
+def live_launch(tmp_path, requests, invitation, monkeypatch):
+    """Its further node must be there until the end, and get its exit code."""
+    monkeypatch.delenv("SLURM_JOB_ID")
+    monkeypatch.setattr(peers, "JOIN_S", 10)
+    first, following = invite_follower(tmp_path, invitation)
+    yield
+    time.sleep(0.1)
+    first.dismiss(0)
+    assert following.result(10) == 0
+
+
+def test_a_refused_launch_leaves_the_nodes_of_the_live_one_alone(tmp_path, live_launch):
+    peers.Peers(tmp_path, ALLOCATION).dismiss(2)
+
+
+def test_another_run_cannot_take_the_nodes_of_the_live_one(tmp_path, live_launch):
+    with pytest.raises(BadInput, match="same endpoint"):
+        peers.Peers(tmp_path, ALLOCATION).claim("other/heartbeat")
+
+
+def test_a_node_that_is_started_twice_is_refused(tmp_path, live_launch):
+    with pytest.raises(BadInput, match="still running"):
+        follow(tmp_path, replace(ALLOCATION, id=""))
+
+
+def test_a_refused_launch_dismisses_its_own_nodes(tmp_path, live_launch):
+    other = replace(ALLOCATION, group="8 0 0")
+    following = start_thread(follow, tmp_path, other)
+    peers.Peers(tmp_path, other).dismiss(2)
+    assert following.result(10) == 2
