@@ -55,7 +55,8 @@ class JobRecord:
     job: Job
     is_finished: bool  # a job that was interrupted may have SUCCEEDED without that
     allocation: str  # the scheduler's name for the job that ran it last, or empty
-    requeues: int  # how often the scheduler had restarted that by then
+    restart_id: int  # differs after each requeue of that
+    task: str = ""  # its place in an array or among pods that train separately
     inputs: str = ""  # the file in `inputs/` of the launch that ran it last
 
 

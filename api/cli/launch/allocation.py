@@ -23,15 +23,16 @@ WARNING_S = 900.0  # `sbatch --signal` is taken to warn at most so early, or by 
 
 @dataclass(frozen=True)
 class Allocation:
-    """``id`` stays the same after a requeue, and ``requeues`` changes. Empty: there is none.
+    """``id`` stays the same after a requeue, and ``restart_id`` changes. Empty: there is none.
 
+    Only under Slurm does ``restart_id`` count the requeues.
     ``task`` tells apart equal commands that train separately, as in an array.
     ``group`` is the same on all nodes of this launch, and empty if it has only one.
     ``index``: this node's number, if it has one. ``count``: the nodes to expect, with spares.
     """
 
     id: str
-    requeues: int
+    restart_id: int
     task: str
     group: str
     index: int | None
@@ -44,10 +45,10 @@ def read_allocation(options: LaunchOptions) -> Allocation:
     """Raises BadInput."""
     env = os.environ
     job = find_slurm_job()
-    requeues = int(env.get("SLURM_RESTART_COUNT", 0))
+    restart_id = int(env.get("SLURM_RESTART_COUNT", 0))
     task = env.get("SLURM_ARRAY_TASK_ID", "")
     if not job and env.get(ALLOCATION):
-        requeues = round(100 * process_start_time(1))  # a pod has no count, but a new first process
+        restart_id = round(100 * process_start_time(1))  # a new pod has a new first process
     tasks = int(env.get("SLURM_STEP_NUM_TASKS", 1)) if job else 1
     fewest, most = (1, 1) if options.standalone else options.nnodes or (tasks, tasks)
     pod_index = env.get("JOB_COMPLETION_INDEX", "")
@@ -60,7 +61,7 @@ def read_allocation(options: LaunchOptions) -> Allocation:
                 f"srun has started {tasks} tasks on {count} nodes, but launch needs one on each "
                 f"node; use `srun --nodes={max(count, fewest)} --ntasks-per-node=1`"
             )
-        group, index = f"{job} {requeues} {env['SLURM_STEP_ID']}", int(env["SLURM_NODEID"])
+        group, index = f"{job} {restart_id} {env['SLURM_STEP_ID']}", int(env["SLURM_NODEID"])
     elif most > 1:
         # The pods of an indexed Job are named JOB-INDEX.
         pods = socket.gethostname().rpartition("-")[0] if pod_index else ""
@@ -78,7 +79,7 @@ def read_allocation(options: LaunchOptions) -> Allocation:
         group, index = "", 0
         task = "-".join(filter(None, (task, env["SLURM_PROCID"] if tasks > 1 else pod_index)))
     name = job or env.get(ALLOCATION, "")
-    return Allocation(name, requeues, task, group, index, count, fewest, most)
+    return Allocation(name, restart_id, task, group, index, count, fewest, most)
 
 
 def find_slurm_job() -> str:

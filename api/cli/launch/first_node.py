@@ -62,9 +62,9 @@ def lead_launch(
         record = next(reversed(run.read_records()), None)
         changes = list_changes(run, options.command, caller.variables)
         start = runs.decide_start(record, changes, options, allocation)
-        if record and start is runs.Start.NONE:
+        if record and start is runs.Start.FINISHED:
             run.write_record(
-                replace(record, allocation=allocation.id, requeues=allocation.requeues)
+                replace(record, allocation=allocation.id, restart_id=allocation.restart_id)
             )
             say(f"the run {run.path.name} has already finished. To train again, add --fresh")
             return 0
@@ -100,7 +100,9 @@ def lead_launch(
         begins = f"continues from step {first_step}" if first_step else "starts from its beginning"
         despite = f", with changes to {format_names(changes)}" if changes and not is_new else ""
         say(f"the run {run.path.name} {begins}{despite}")
-        own_record = JobRecord(job, False, allocation.id, allocation.requeues, inputs)
+        own_record = JobRecord(
+            job, False, allocation.id, allocation.restart_id, allocation.task, inputs
+        )
         supervisor = JobSupervisor(client, server.control, run, allocation, own_record)
         supervisor.follow(node, peers)
         with suppress(ClientError, OSError):
@@ -174,5 +176,5 @@ def _conclude(
         return FAILED
     say(f"the run {job['name']} has stopped before its end{again}")
     if interruption.wants_requeue and find_slurm_job():
-        requeue(interruption, job, first_step, allocation.requeues < (options.max_restarts or 0))
+        requeue(interruption, job, first_step, allocation.restart_id < (options.max_restarts or 0))
     return interruption.exit_code

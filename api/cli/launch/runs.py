@@ -28,7 +28,7 @@ class StillRunning(BadInput):
 class Start(Enum):
     NEW = auto()
     CONTINUE = auto()
-    NONE = auto()  # it has finished
+    FINISHED = auto()
 
 
 def prepare_runs_folder(folder: Path) -> None:
@@ -47,7 +47,7 @@ def find_run(options: LaunchOptions, allocation: Allocation) -> RunFolder:
     digest = hashlib.sha256(ascii((folder, options.command)).encode()).hexdigest()[:8]
     name = options.name or f"{name_script(options.command)}-{digest}"
     run = RunFolder(options.state_dir / "-".join(filter(None, (name, allocation.task))))
-    may_be_requeue = allocation.id and allocation.requeues
+    may_be_requeue = allocation.id and allocation.restart_id
     if options.name or not may_be_requeue or run.read_records():
         return run
     return _find_requeued_run(options, allocation) or run
@@ -62,7 +62,7 @@ def _find_requeued_run(options: LaunchOptions, allocation: Allocation) -> RunFol
         (record, run)
         for run in list_runs(options.state_dir)
         for record in run.read_records()[-1:]
-        if record.allocation == allocation.id and run.path.name.endswith(allocation.task)
+        if (record.allocation, record.task) == (allocation.id, allocation.task)
     ]
     passed = [record.job["created_at"] for record, _ in own if not is_requeue(record, allocation)]
     differences = {
@@ -77,12 +77,28 @@ def _find_requeued_run(options: LaunchOptions, allocation: Allocation) -> RunFol
             f"this requeue could continue {format_names([run.path.name for run in closest])}, "
             "because its arguments have changed; give each launch its own --name"
         )
+    if closest:
+        _refuse_doubtful_end(closest[0], [record for record, _ in own])
     return closest[0] if closest else None
+
+
+def _refuse_doubtful_end(guessed: RunFolder, own: list[JobRecord]) -> None:
+    """Raise BadInput if this command may be a new training that follows a finished one.
+
+    It cannot be new if the requeue has interrupted a later training of the batch script.
+    """
+    last = max(own, key=lambda record: record.job["created_at"])
+    was_interrupted = not last.is_finished and last.job["state"] not in ("FAILED", "CANCELLED")
+    if guessed.read_records()[-1].is_finished and not was_interrupted:
+        raise BadInput(
+            f"the run {guessed.path.name} has already finished before this requeue, but with other "
+            "arguments. If this is another training, give it its own --name"
+        )
 
 
 def is_requeue(record: JobRecord, allocation: Allocation) -> bool:
     is_same = bool(allocation.id) and record.allocation == allocation.id
-    return is_same and record.requeues != allocation.requeues
+    return is_same and record.restart_id != allocation.restart_id
 
 
 def begin_launch(run: RunFolder) -> Path:
@@ -138,7 +154,7 @@ def decide_start(
     if options.fresh and not was_requeued:
         return Start.NEW
     if was_requeued or not changes:
-        return Start.NONE if record.is_finished else Start.CONTINUE
+        return Start.FINISHED if record.is_finished else Start.CONTINUE
     if options.resume:
         return Start.CONTINUE
     job = record.job

@@ -14,7 +14,7 @@ from keepstep.client.errors import BadInput
 from workers.system.background import start_thread
 from workers.system.caller import Caller
 
-ALLOCATION = Allocation(id="7", requeues=0, task="", group="7 0 0", index=1, count=2, min_nodes=2, max_nodes=2)
+ALLOCATION = Allocation(id="7", restart_id=0, task="", group="7 0 0", index=1, count=2, min_nodes=2, max_nodes=2)
 SCONTROL = """#!/bin/sh
 case "$1" in show) echo "$SHOWN";; *) echo "$@" >> "${0%/*}/requests";; esac
 """

@@ -19,9 +19,9 @@ from keepstep.client.errors import BadInput
 from keepstep.client.run_folders import DATABASE, HEARTBEAT, JobRecord, RunFolder
 
 pytestmark = pytest.mark.usefixtures("project")
-ALONE = Allocation(id="", requeues=0, task="", group="", index=0, count=1, min_nodes=1, max_nodes=1)
+ALONE = Allocation(id="", restart_id=0, task="", group="", index=0, count=1, min_nodes=1, max_nodes=1)
 BATCH_JOB = replace(ALONE, id="7")
-REQUEUED = replace(BATCH_JOB, requeues=1)
+REQUEUED = replace(BATCH_JOB, restart_id=1)
 NEXT_BATCH_JOB = replace(ALONE, id="8")
 CHANGED = ["train.py"]
 UNCHANGED = []
@@ -32,18 +32,18 @@ def make_record(line="train.py", allocation=BATCH_JOB, is_finished=False, **fact
     number = next(_numbers)
     job = {"id": f"job-{number}", "name": "train", "created_at": str(number), "spec": {"command": ["python", *line.split()]}}
     job |= {"state": "SUSPENDED", "protection": "snapshots", "checkpoint_step": 10, "origin": None} | facts
-    return JobRecord(job, is_finished, allocation.id, allocation.requeues)
+    return JobRecord(job, is_finished, allocation.id, allocation.restart_id, allocation.task)
 
 
 def run_of(line, allocation=ALONE):
     return find_run(parse_options(shlex.split(line)), allocation)
 
 
-def record_launch(line, allocation=BATCH_JOB):
+def record_launch(line, allocation=BATCH_JOB, is_finished=False):
     run = run_of(line, allocation)
     (run.path / "launches").mkdir(parents=True, exist_ok=True)
     records = run.read_records()
-    run.write_record(replace(records[-1], requeues=allocation.requeues) if records else make_record(line, allocation))
+    run.write_record(replace(records[-1], restart_id=allocation.restart_id) if records else make_record(line, allocation, is_finished))
     return run
 
 
@@ -55,8 +55,8 @@ def record_launch(line, allocation=BATCH_JOB):
         (False, UNCHANGED, REQUEUED, "--fresh", Start.CONTINUE),
         (False, CHANGED, NEXT_BATCH_JOB, "--resume", Start.CONTINUE),
         (False, UNCHANGED, NEXT_BATCH_JOB, "--fresh", Start.NEW),
-        (True, UNCHANGED, NEXT_BATCH_JOB, "", Start.NONE),
-        (True, CHANGED, REQUEUED, "--fresh", Start.NONE),
+        (True, UNCHANGED, NEXT_BATCH_JOB, "", Start.FINISHED),
+        (True, CHANGED, REQUEUED, "--fresh", Start.FINISHED),
         (True, CHANGED, NEXT_BATCH_JOB, "", Start.NEW),
         (True, CHANGED, BATCH_JOB, "", Start.NEW),
         (True, UNCHANGED, NEXT_BATCH_JOB, "--fresh", Start.NEW),
@@ -90,7 +90,7 @@ def test_only_a_requeue_is_the_same_run_with_other_arguments():
     run = record_launch("train.py --out monday")
     assert run_of("train.py --out tuesday", REQUEUED) == run
     assert run_of("train.py --out tuesday", BATCH_JOB) != run
-    assert run_of("train.py --out tuesday", replace(NEXT_BATCH_JOB, requeues=1)) != run
+    assert run_of("train.py --out tuesday", replace(NEXT_BATCH_JOB, restart_id=1)) != run
 
 
 def test_a_requeued_loop_starts_its_next_training_as_a_new_run():
@@ -109,6 +109,23 @@ def test_a_requeue_that_could_mean_two_runs_is_refused():
     record_launch("train.py --out b")
     with pytest.raises(BadInput, match="--name"):
         run_of("train.py --out c", REQUEUED)
+
+
+def test_a_pod_does_not_take_the_run_of_another_whose_index_ends_alike():
+    eleventh = record_launch("train.py --seed 11", replace(BATCH_JOB, restart_id=111, task="11"))
+    assert run_of("train.py --seed 1", replace(BATCH_JOB, restart_id=222, task="1")) != eleventh
+
+
+def test_a_requeue_does_not_mistake_its_next_training_for_the_finished_one():
+    record_launch("train.py --stage pre", is_finished=True)
+    with pytest.raises(BadInput, match=r"already finished.*--name"):
+        run_of("train.py --stage sft", REQUEUED)
+
+
+def test_a_requeue_knows_the_finished_training_before_the_interrupted_one():
+    finished = record_launch("train.py --stage pre --out monday", is_finished=True)
+    record_launch("train.py --stage sft --out monday")
+    assert run_of("train.py --stage pre --out friday", REQUEUED) == finished
 
 
 def test_the_folder_of_the_runs_is_private_and_hidden_from_git(project):
