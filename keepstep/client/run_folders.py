@@ -58,6 +58,7 @@ class JobRecord:
     restart_id: int  # differs after each requeue of that
     task: str = ""  # its place in an array or among pods that train separately
     inputs: str = ""  # the file in `inputs/` of the launch that ran it last
+    stalled_launches: int = 0  # of that allocation in a row, up to this one, that saved nothing new
 
 
 @dataclass(frozen=True)

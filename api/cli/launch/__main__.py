@@ -2,6 +2,7 @@
 
 import os
 import sys
+import traceback
 
 from api.cli.launch.allocation import read_allocation
 from api.cli.launch.first_node import is_first_node, lead_launch
@@ -43,6 +44,9 @@ def main() -> int:
         code = REFUSED
     except (Unavailable, OSError) as error:
         say(f"error: {error}")
+        code = FAILED
+    except Exception:  # the other nodes must not wait for us
+        traceback.print_exc()
         code = FAILED
     if peers:
         peers.dismiss(code)

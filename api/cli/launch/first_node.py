@@ -22,7 +22,7 @@ from api.cli.launch.peers import Peers
 from api.cli.launch.stopping import FAILED, requeue
 from api.cli.launch.terminal import say
 from keepstep.client.errors import BadInput, ClientError
-from keepstep.client.run_folders import HEARTBEAT, JobRecord, RunFolder
+from keepstep.client.run_folders import HEARTBEAT, RunFolder
 from keepstep.common.formatting import format_bytes, format_names
 from orchestrator.cluster.processes.embedded_cluster import resolve_host
 from workers.contract.names import LOOPBACK
@@ -33,6 +33,7 @@ from workers.system.ray_tls import list_local_hosts
 if TYPE_CHECKING:  # Ray starts while the server's modules load
     from api.cli.launch.supervision import JobSupervisor
     from api.server.serve import OpenServer
+    from keepstep.schemas import Job
 
 
 def is_first_node(options: LaunchOptions, allocation: Allocation) -> bool:
@@ -81,6 +82,7 @@ def lead_launch(
         stack.enter_context(closing(node))
 
         from api.cli.launch import job_start
+        from api.cli.launch.progress import LaunchProgress
         from api.cli.launch.supervision import JobSupervisor
         from keepstep.client.client import Client
 
@@ -96,18 +98,24 @@ def lead_launch(
         server = stack.enter_context(_run_server(run, state_dir, host or LOOPBACK, node))
         client = stack.enter_context(Client(state_dir=state_dir))
         job = job_start.start_job(client, spec, record, continues=not is_new)
-        first_step = job["checkpoint_step"] or (job["origin"]["step"] if job["origin"] else 0)
-        begins = f"continues from step {first_step}" if first_step else "starts from its beginning"
+        progress = LaunchProgress(job, record.job if record else None)
+        begins = _describe_start(job, progress.first_step)
         despite = f", with changes to {format_names(changes)}" if changes and not is_new else ""
         say(f"the run {run.path.name} {begins}{despite}")
-        own_record = JobRecord(
-            job, False, allocation.id, allocation.restart_id, allocation.task, inputs
-        )
-        supervisor = JobSupervisor(client, server.control, run, allocation, own_record)
+        own_record = runs.begin_record(job, record, allocation, inputs)
+        supervisor = JobSupervisor(client, server.control, run, allocation, own_record, progress)
         supervisor.follow(node, peers)
         with suppress(ClientError, OSError):
             job_start.remove_superseded_checkpoints(client, supervisor.job)
-    return _conclude(supervisor, run, first_step, options, allocation)
+    return _conclude(supervisor, run, progress.first_step, options, allocation)
+
+
+def _describe_start(job: Job, first_step: int) -> str:
+    if first_step:
+        return f"continues from step {first_step}"
+    if job["protection"] == "own_checkpoints" or job["spec"]["restart"]["resume"]:
+        return "continues from the script's own checkpoint, if it has one"
+    return "starts from its beginning"
 
 
 def _find_own_address(options: LaunchOptions) -> str:
@@ -171,10 +179,13 @@ def _conclude(
     step = job["checkpoint_step"] or first_step
     again = f". The same command continues from step {step}" if step else ""
     if interruption is None:
-        cause = "" if supervisor.has_told_cause else f": {job['message'].removesuffix('.')}"
+        # After restarts, the message also says why there is no further one.
+        is_known = supervisor.has_shown_failure and job["state"] == "FAILED" and not job["restarts"]
+        cause = "" if is_known else f": {job['message'].removesuffix('.')}"
         say(f"the run {job['name']} is {job['state']}{cause}{again}")
         return FAILED
     say(f"the run {job['name']} has stopped before its end{again}")
     if interruption.wants_requeue and find_slurm_job():
-        requeue(interruption, job, first_step, allocation.restart_id < (options.max_restarts or 0))
+        may_start_over = allocation.restart_id < (options.max_restarts or 0)
+        requeue(supervisor.record, interruption.bad_nodes, may_start_over)
     return interruption.exit_code

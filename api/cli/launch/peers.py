@@ -22,7 +22,7 @@ from api.cli.launch.node import LaunchNode
 from api.cli.launch.stopping import FAILED, read_signal, requeue_without
 from api.cli.launch.terminal import Interrupted, pause, say, wait_for_signal
 from keepstep.client.errors import BadInput
-from keepstep.client.run_folders import FRESH_S, LEASE_S
+from keepstep.client.run_folders import FRESH_S, LEASE_S, RunFolder
 from keepstep.protocol.node_files import write_atomically
 from keepstep.system.nfs import revalidate
 from orchestrator.cluster.existing_cluster import check_reachable
@@ -173,11 +173,18 @@ def follow_first_node(runs_folder: Path, allocation: Allocation, caller: Caller)
     # With --no-kill, Slurm would keep a job running that has lost its batch script.
     if find_slurm_job() and (answer or SlurmJob(find_slurm_job()).has_lost_nodes()):
         say("the first node is lost")
-        requeue_without([answer["name"]] if answer else [])
+        requeue_without([answer["name"]] if answer else [], _count_stalled(runs_folder, answer))
         return FAILED
     raise BadInput(
         f"the first node does not answer. Start it too, and share {runs_folder} among all nodes"
     )
+
+
+def _count_stalled(runs_folder: Path, answer: dict[str, Any]) -> int:
+    with suppress(KeyError, IndexError, OSError):
+        record = RunFolder(runs_folder / Path(answer["heartbeat"]).parts[0]).read_records()[-1]
+        return record.stalled_launches if record.allocation == find_slurm_job() else 0
+    return 0
 
 
 def _refuse_twin(folder: Path, place: str) -> None:

@@ -8,6 +8,7 @@ import time
 from contextlib import suppress
 from enum import Enum, auto
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from api.cli.launch.allocation import Allocation
 from api.cli.launch.options import LaunchOptions, name_script
@@ -17,6 +18,9 @@ from keepstep.client.run_folders import HEARTBEAT, LEASE_S, JobRecord, RunFolder
 from keepstep.common.formatting import format_names
 from keepstep.system.nfs import revalidate
 from orchestrator.state_folder import prepare_state_dir
+
+if TYPE_CHECKING:
+    from keepstep.schemas import Job
 
 HEARTBEAT_S = 2.0
 
@@ -99,6 +103,16 @@ def _refuse_doubtful_end(guessed: RunFolder, own: list[JobRecord]) -> None:
 def is_requeue(record: JobRecord, allocation: Allocation) -> bool:
     is_same = bool(allocation.id) and record.allocation == allocation.id
     return is_same and record.restart_id != allocation.restart_id
+
+
+def begin_record(
+    job: Job, earlier: JobRecord | None, allocation: Allocation, inputs: str
+) -> JobRecord:
+    """A launch counts as stalled until it saves, so that one that is killed counts too."""
+    stalled = earlier.stalled_launches if earlier and is_requeue(earlier, allocation) else 0
+    return JobRecord(
+        job, False, allocation.id, allocation.restart_id, allocation.task, inputs, stalled + 1
+    )
 
 
 def begin_launch(run: RunFolder) -> Path:

@@ -7,10 +7,11 @@ from dataclasses import dataclass, field
 
 from api.cli.launch.allocation import POD_GRACE_S, SlurmJob, find_slurm_job, is_pod
 from api.cli.launch.terminal import say
-from keepstep.schemas import Job
+from keepstep.client.run_folders import JobRecord
 from orchestrator.cluster.processes.node_drain import read_drain_seconds
 
 FAILED = 1
+MAX_STALLED_LAUNCHES = 3
 
 
 @dataclass(frozen=True)
@@ -36,27 +37,25 @@ def read_signal(number: int) -> Interruption:
     return Interruption(why, 128 + number, seconds, ends_allocation, signaled_at=signaled_at)
 
 
-def requeue(interruption: Interruption, job: Job, first_step: int, may_start_over: bool) -> None:
+def requeue(record: JobRecord, bad_nodes: list[str], may_start_over: bool) -> None:
     """Ask Slurm for another allocation, unless the job would only repeat this one.
 
-    ``first_step``: where this launch began. ``may_start_over``: the user has allowed a restart.
+    ``may_start_over``: the user has allowed a restart.
     """
-    has_progressed = (job["checkpoint_step"] or 0) > first_step
-    can_resume = has_progressed or job["protection"] == "own_checkpoints"
-    # Other nodes, or a turn without a preemption, may get further. The same time limit will not.
-    may_get_further = job["protection"] != "none" and interruption.why != TIME_LIMIT
-    if not (can_resume or may_get_further or may_start_over):
+    if record.job["protection"] == "none" and record.stalled_launches and not may_start_over:
         say("not requeued, because nothing new was saved. --max-restarts allows to start over")
     else:
-        requeue_without(interruption.bad_nodes)
+        requeue_without(bad_nodes, 0 if may_start_over else record.stalled_launches)
 
 
-def requeue_without(bad_nodes: list[str]) -> None:
-    if problem := SlurmJob(find_slurm_job()).requeue(bad_nodes):
+def requeue_without(bad_nodes: list[str], stalled_launches: int) -> None:
+    if stalled_launches >= MAX_STALLED_LAUNCHES:
+        say(
+            f"not requeued, because {stalled_launches} launches in a row have saved nothing new. "
+            "Check that the script saves within the time limit, and submit it again"
+        )
+    elif problem := SlurmJob(find_slurm_job()).requeue(bad_nodes):
         say(f"Slurm did not requeue the job: {problem}")
     else:
         excluded = ", ".join(bad_nodes)
         say(f"requeued{excluded and ' without '}{excluded}")
-
-
-TIME_LIMIT = "Slurm's time limit is near"

@@ -10,7 +10,8 @@ from datetime import datetime
 from api.cli.launch.allocation import Allocation, SlurmJob, find_slurm_job
 from api.cli.launch.node import LaunchNode
 from api.cli.launch.peers import JOIN_S, Peers
-from api.cli.launch.stopping import FAILED, TIME_LIMIT, Interruption, read_signal
+from api.cli.launch.progress import LaunchProgress
+from api.cli.launch.stopping import FAILED, Interruption, read_signal
 from api.cli.launch.terminal import Interrupted, pause, say, wait_for_signal
 from keepstep.client.client import FINAL, Client
 from keepstep.client.errors import ApiError, ServerDown
@@ -24,7 +25,6 @@ LOOK_S = 2.0  # at the latest
 RECORD_S = 15.0
 SAVE_S = 20.0  # besides the steps until a pause, and the write
 SIGNAL_DELAY_S = 2.0  # until we notice one that the ranks have got too
-SAME_START = 40  # characters
 # Ranks print their own warnings.
 SHOWN_EVENTS = WARNINGS.keys() - NOTE_REASONS | {
     EventReason.FAILURE,
@@ -40,7 +40,10 @@ ECHOES_OF_STOP = {EventReason.NODES_CHANGED, EventReason.FAILURE}
 
 
 class JobSupervisor:
-    """``job`` is the job as it was last seen. ``interruption``: why it had to stop, if it had."""
+    """``job`` is the job as it was last seen. ``interruption``: why it had to stop, if it had.
+
+    ``has_shown_failure``: the last event that the user has seen is a failure.
+    """
 
     def __init__(
         self,
@@ -49,11 +52,13 @@ class JobSupervisor:
         run: RunFolder,
         allocation: Allocation,
         record: JobRecord,
+        progress: LaunchProgress,
     ) -> None:
         self.job = job = record.job
         self.record = record
         self.interruption: Interruption | None = None
-        self._last_shown = ""
+        self.has_shown_failure = False
+        self._progress = progress
         self._client = client
         self._control = control
         self._run = run
@@ -74,11 +79,6 @@ class JobSupervisor:
             return False
         ended_at = datetime.fromisoformat(self.job["ended_at"] or "").timestamp()
         return not self.interruption or ended_at < self.interruption.signaled_at - SIGNAL_DELAY_S
-
-    @property
-    def has_told_cause(self) -> bool:
-        """Whether the last event that the user has seen begins like the job's message."""
-        return self._last_shown.lower().startswith(self.job["message"][:SAME_START].lower())
 
     def follow(self, node: LaunchNode, peers: Peers) -> None:
         """Return once the job has ended or stopped. Raises Interrupted after a second Ctrl-C."""
@@ -126,7 +126,7 @@ class JobSupervisor:
             self._last_event = event.id or 0
             if event.reason in SHOWN_EVENTS - (ECHOES_OF_STOP if self.interruption else set()):
                 say(event.message)
-                self._last_shown = event.message
+                self.has_shown_failure = event.reason == EventReason.FAILURE
         if job["step"] and job["protection"] == "none" and not self._has_explained_protection:
             self._has_explained_protection = True
             texts = (job["protection_reason"], job["protection_cost"], job["protection_remedy"])
@@ -141,7 +141,8 @@ class JobSupervisor:
         if self._has_stopped:
             return None
         if self._slurm and self.job["started_at"] and self._slurm.must_save(self._save_s):
-            return Interruption(TIME_LIMIT, 128 + signal.SIGTERM, self._slurm.left_s, True)
+            why = "Slurm's time limit is near"
+            return Interruption(why, 128 + signal.SIGTERM, self._slurm.left_s, wants_requeue=True)
         if self.job["state"] not in ("PENDING", "RECOVERING"):
             self._short_of_nodes_since = math.inf
             return None
@@ -169,6 +170,8 @@ class JobSupervisor:
         facts = (job["state"], job["checkpoint_step"], job["protection"], time.time() // RECORD_S)
         if facts != self._recorded:
             self.record = replace(self.record, job=job, is_finished=self.is_finished)
+            if self.record.stalled_launches and self._progress.has_advanced(job):
+                self.record = replace(self.record, stalled_launches=0)
             with suppress(OSError):  # the job outlasts an outage of its storage
                 self._run.write_record(self.record)
                 self._recorded = facts

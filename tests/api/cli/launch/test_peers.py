@@ -11,6 +11,7 @@ import pytest
 from api.cli.launch import peers
 from api.cli.launch.allocation import Allocation
 from keepstep.client.errors import BadInput
+from keepstep.client.run_folders import JobRecord, RunFolder
 from workers.system.background import start_thread
 from workers.system.caller import Caller
 
@@ -62,6 +63,13 @@ def test_it_requeues_the_job_without_a_lost_first_node(tmp_path, requests, invit
     _, following = invite_follower(tmp_path, invitation)
     assert following.result(10) == 1
     assert requests.read_text() == "requeue 7\nupdate JobId=7 ExcNodeList=first\n"
+
+
+def test_it_does_not_requeue_a_job_that_keeps_losing_its_first_node_before_it_saves(tmp_path, requests, invitation):
+    RunFolder(tmp_path / "train").write_record(JobRecord({"id": "job-1", "created_at": ""}, False, "7", 2, stalled_launches=3))
+    _, following = invite_follower(tmp_path, invitation | {"heartbeat": "train/launches/3/heartbeat"})
+    following.result(10)
+    assert requests.read_text() == ""
 
 
 def test_it_leaves_a_cancelled_job_alone(tmp_path, requests, invitation, monkeypatch):

@@ -77,6 +77,12 @@ def test_a_script_that_failed_without_a_checkpoint_starts_again_after_its_fix():
     assert decide_start(failed, CHANGED, parse_options(["train.py"]), ALONE) is Start.NEW
 
 
+@pytest.mark.parametrize(("allocation", "stalled_launches"), [(REQUEUED, 3), (NEXT_BATCH_JOB, 1)])
+def test_stalled_launches_add_up_only_within_an_allocation(allocation, stalled_launches):
+    earlier = replace(make_record(), stalled_launches=2)
+    assert runs.begin_record(earlier.job, earlier, allocation, "").stalled_launches == stalled_launches
+
+
 def test_the_options_of_torchrun_do_not_make_another_run():
     assert run_of("--nproc-per-node 2 --rdzv-id 5 train.py --lr 1") == run_of("train.py --lr 1") != run_of("train.py --lr 2")
 

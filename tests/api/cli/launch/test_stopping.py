@@ -7,7 +7,8 @@ import time
 import pytest
 
 from api.cli.launch.allocation import SlurmJob
-from api.cli.launch.stopping import TIME_LIMIT, Interruption, read_signal, requeue
+from api.cli.launch.stopping import read_signal, requeue
+from keepstep.client.run_folders import JobRecord
 
 HOUR_S = 3600
 SCONTROL = """#!/bin/sh
@@ -52,25 +53,30 @@ def test_a_slow_save_begins_earlier(show_job):
     assert (SlurmJob("7").must_save(needed_s=60), SlurmJob("7").must_save(needed_s=1200)) == (False, True)
 
 
+def make_record(protection, stalled_launches):
+    return JobRecord({"protection": protection}, False, "7", 0, stalled_launches=stalled_launches)
+
+
 @pytest.mark.parametrize(
-    ("protection", "checkpoint_step", "may_start_over", "requests"),
+    ("protection", "stalled_launches", "may_start_over", "requests"),
     [
-        pytest.param("snapshots", 20, False, "requeue 7\n", id="new steps"),
-        pytest.param("snapshots", 10, False, "", id="no new step"),
-        pytest.param("none", None, False, "", id="unprotected"),
-        pytest.param("none", None, True, "requeue 7\n", id="unprotected with --max-restarts"),
+        pytest.param("snapshots", 0, False, "requeue 7\n", id="new steps"),
+        pytest.param("snapshots", 2, False, "requeue 7\n", id="twice no new step"),
+        pytest.param("snapshots", 3, False, "", id="three times no new step"),
+        pytest.param("own_checkpoints", 3, False, "", id="never saves"),
+        pytest.param("none", 1, False, "", id="unprotected"),
+        pytest.param("none", 5, True, "requeue 7\n", id="unprotected with --max-restarts"),
     ],
 )
-def test_the_time_limit_requeues_only_a_job_that_gets_further(project, show_job, protection, checkpoint_step, may_start_over, requests):
+def test_only_a_job_that_may_get_further_is_requeued(project, show_job, protection, stalled_launches, may_start_over, requests):
     show_job(left_s=100)
-    job = {"protection": protection, "checkpoint_step": checkpoint_step}
-    requeue(Interruption(TIME_LIMIT, 143), job, first_step=10, may_start_over=may_start_over)
+    requeue(make_record(protection, stalled_launches), [], may_start_over)
     assert (project / "requests").read_text() == requests
 
 
 def test_a_job_that_was_cancelled_during_its_save_stays_cancelled(project, show_job):
     show_job(left_s=0, state="COMPLETING")
-    requeue(Interruption(TIME_LIMIT, 143), {"protection": "snapshots", "checkpoint_step": 20}, first_step=0, may_start_over=False)
+    requeue(make_record("snapshots", 0), [], may_start_over=False)
     assert (project / "requests").read_text() == ""
 
 
