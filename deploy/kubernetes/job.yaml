@@ -11,7 +11,10 @@ spec:
   podFailurePolicy:
     rules:
       - {action: Ignore, onPodConditions: [{type: DisruptionTarget}]}
+      # After pod 0's eviction, the others exit with its code.
+      - {action: Ignore, onExitCodes: {operator: In, values: [143]}}
       # The training has failed, or KeepStep has refused it. A new pod would not help.
+      # A fault of a node or of the storage gives 75, and counts against backoffLimit.
       - {action: FailJob, onExitCodes: {operator: In, values: [1, 2]}}
   template:
     spec:

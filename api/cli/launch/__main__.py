@@ -10,9 +10,9 @@ from api.cli.launch.node import remove_dead_nodes
 from api.cli.launch.options import parse_options
 from api.cli.launch.peers import Peers, follow_first_node
 from api.cli.launch.runs import prepare_runs_folder
-from api.cli.launch.stopping import FAILED
+from api.cli.launch.stopping import FAILED, UNAVAILABLE
 from api.cli.launch.terminal import Interrupted, block_stop_signals, say
-from keepstep.client.errors import ClientError
+from keepstep.client.errors import ClientError, ServerDown
 from orchestrator.cluster.processes.node_drain import DRAIN_SECONDS, read_drain_seconds
 from orchestrator.errors import Unavailable
 from workers.system.caller import Caller
@@ -38,13 +38,13 @@ def main() -> int:
         code = lead_launch(options, allocation, caller, peers)
     except Interrupted as interrupted:
         code = 128 + interrupted.number
+    except (Unavailable, ServerDown, OSError) as error:
+        say(f"error: {error}")
+        code = UNAVAILABLE
     except ClientError as error:
         for line in error.lines:
             say(f"error: {line}")
         code = REFUSED
-    except (Unavailable, OSError) as error:
-        say(f"error: {error}")
-        code = FAILED
     except Exception:  # the other nodes must not wait for us
         traceback.print_exc()
         code = FAILED

@@ -21,10 +21,11 @@ from api.cli.launch.options import LaunchOptions
 from api.cli.launch.peers import Peers
 from api.cli.launch.stopping import FAILED, requeue
 from api.cli.launch.terminal import say
-from keepstep.client.errors import BadInput, ClientError
+from keepstep.client.errors import ClientError
 from keepstep.client.run_folders import HEARTBEAT, RunFolder
 from keepstep.common.formatting import format_bytes, format_names
 from orchestrator.cluster.processes.embedded_cluster import resolve_host
+from orchestrator.errors import Unavailable
 from workers.contract.names import LOOPBACK
 from workers.system.background import start_thread
 from workers.system.caller import Caller
@@ -91,7 +92,7 @@ def lead_launch(
         peers.answer(head=head, token=token, variables=variables, heartbeat=heartbeat, name=name)
         spec = job_start.build_spec(options, allocation, run.path.name, node.running["gpus"])
         if (count := peers.wait()) < allocation.min_nodes:
-            raise BadInput(
+            raise Unavailable(
                 f"only {count} of {allocation.min_nodes} nodes have come. Start the others too, "
                 f"and share {options.state_dir} among all"
             )

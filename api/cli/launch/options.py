@@ -110,7 +110,8 @@ def _build_parser() -> argparse.ArgumentParser:
         description="Train in this folder in place of torchrun, and resume after failures. "
         "Run the same command again to continue.",
         epilog="It also accepts torchrun's other options, and reads their PET_* variables. "
-        "Exit codes: 0 finished, 1 failed, 2 refused, 128 + SIGNAL interrupted.",
+        "Exit codes: 0 finished, 1 failed, 2 refused, 75 a node or the storage has failed, "
+        "128 + SIGNAL interrupted.",
     )
 
     def add(name: str, text: str = argparse.SUPPRESS, *short: str, **more: Any) -> None:

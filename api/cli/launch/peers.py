@@ -19,7 +19,7 @@ from typing import Any
 
 from api.cli.launch.allocation import Allocation, SlurmJob, find_slurm_job
 from api.cli.launch.node import LaunchNode
-from api.cli.launch.stopping import FAILED, read_signal, requeue_without
+from api.cli.launch.stopping import UNAVAILABLE, read_signal, requeue_without
 from api.cli.launch.terminal import Interrupted, pause, say, wait_for_signal
 from keepstep.client.errors import BadInput
 from keepstep.client.run_folders import FRESH_S, LEASE_S, RunFolder
@@ -129,7 +129,7 @@ class Peers:
 def follow_first_node(runs_folder: Path, allocation: Allocation, caller: Caller) -> int:
     """Serve as a further node until the launch is over, and return its exit code.
 
-    Raises Interrupted, BadInput.
+    Raises Interrupted, BadInput, Unavailable.
     """
     folder = _locate(runs_folder, allocation)
     place = socket.gethostname() if allocation.index is None else str(allocation.index)
@@ -174,8 +174,8 @@ def follow_first_node(runs_folder: Path, allocation: Allocation, caller: Caller)
     if find_slurm_job() and (answer or SlurmJob(find_slurm_job()).has_lost_nodes()):
         say("the first node is lost")
         requeue_without([answer["name"]] if answer else [], _count_stalled(runs_folder, answer))
-        return FAILED
-    raise BadInput(
+        return UNAVAILABLE
+    raise Unavailable(
         f"the first node does not answer. Start it too, and share {runs_folder} among all nodes"
     )
 

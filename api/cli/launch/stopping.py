@@ -11,6 +11,7 @@ from keepstep.client.run_folders import JobRecord
 from orchestrator.cluster.processes.node_drain import read_drain_seconds
 
 FAILED = 1
+UNAVAILABLE = 75  # EX_TEMPFAIL: a node, the network or the storage has failed, so try again
 MAX_STALLED_LAUNCHES = 3
 
 

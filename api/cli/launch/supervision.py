@@ -11,7 +11,7 @@ from api.cli.launch.allocation import Allocation, SlurmJob, find_slurm_job
 from api.cli.launch.node import LaunchNode
 from api.cli.launch.peers import JOIN_S, Peers
 from api.cli.launch.progress import LaunchProgress
-from api.cli.launch.stopping import FAILED, Interruption, read_signal
+from api.cli.launch.stopping import UNAVAILABLE, Interruption, read_signal
 from api.cli.launch.terminal import Interrupted, pause, say, wait_for_signal
 from keepstep.client.client import FINAL, Client
 from keepstep.client.errors import ApiError, ServerDown
@@ -99,7 +99,7 @@ class JobSupervisor:
                 say(f"{found.why}, so the job saves and stops{hint}")
             self._write_record()
         if node.problem and not self.interruption and not self._has_stopped:
-            self.interruption = Interruption(node.problem, FAILED, wants_requeue=True)
+            self.interruption = Interruption(node.problem, UNAVAILABLE, wants_requeue=True)
             say(node.problem)
         if self.job["state"] == "PENDING":  # or it would start before the next launch is ready
             with suppress(ApiError, ServerDown):
@@ -163,7 +163,7 @@ class JobSupervisor:
             return None
         causes = "; ".join(f"{name}: {why}" for name, why in bad.items())
         why = f"only {len(usable)} of {self._allocation.min_nodes} nodes work ({causes})"
-        return Interruption(why, FAILED, wants_requeue=True, bad_nodes=[*bad])
+        return Interruption(why, UNAVAILABLE, wants_requeue=True, bad_nodes=[*bad])
 
     def _write_record(self) -> None:
         job = self.job

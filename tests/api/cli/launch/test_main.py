@@ -6,9 +6,10 @@ import pytest
 
 from api.cli.launch import __main__ as program
 from keepstep.client.errors import BadInput
+from orchestrator.errors import Unavailable
 
 
-@pytest.mark.parametrize(("error", "code"), [(BadInput("no"), 2), (KeyError("unexpected"), 1)])
+@pytest.mark.parametrize(("error", "code"), [(BadInput("no"), 2), (Unavailable("ray has ended"), 75), (KeyError("unexpected"), 1)])
 def test_any_error_of_the_first_node_ends_the_others(project, monkeypatch, error, code):
     def fail(*arguments):
         raise error

@@ -12,6 +12,7 @@ from api.cli.launch import peers
 from api.cli.launch.allocation import Allocation
 from keepstep.client.errors import BadInput
 from keepstep.client.run_folders import JobRecord, RunFolder
+from orchestrator.errors import Unavailable
 from workers.system.background import start_thread
 from workers.system.caller import Caller
 
@@ -61,7 +62,7 @@ def invite_follower(runs_folder: Path, invitation):
 
 def test_it_requeues_the_job_without_a_lost_first_node(tmp_path, requests, invitation):
     _, following = invite_follower(tmp_path, invitation)
-    assert following.result(10) == 1
+    assert following.result(10) == 75
     assert requests.read_text() == "requeue 7\nupdate JobId=7 ExcNodeList=first\n"
 
 
@@ -91,12 +92,12 @@ def test_it_does_not_requeue_a_job_that_it_merely_cannot_reach(tmp_path, request
 
 def test_it_requeues_if_slurm_has_lost_a_node_before_the_first_answer(tmp_path, requests, monkeypatch):
     monkeypatch.setenv("SHOWN", "JobState=RUNNING NumNodes=1")
-    assert follow(tmp_path) == 1
+    assert follow(tmp_path) == 75
     assert requests.read_text() == "requeue 7\n"
 
 
 def test_a_folder_that_is_not_shared_causes_no_requeue(tmp_path, requests):
-    with pytest.raises(BadInput, match="share"):
+    with pytest.raises(Unavailable, match="share"):
         follow(tmp_path)
     assert requests.read_text() == ""
 
