@@ -3,6 +3,7 @@
 import math
 import os
 import re
+import signal
 import socket
 import subprocess
 import time
@@ -128,10 +129,11 @@ class SlurmJob:
             self._refresh()
         return is_near()
 
-    def explain_signal(self) -> tuple[float, bool]:
+    def explain_signal(self, number: int) -> tuple[float, bool]:
         """Return the seconds that a signal leaves, and whether it warns of the allocation's end.
 
         That end is a preemption or the time limit. After `scancel`, the job no longer runs.
+        After `scancel --signal=TERM` it does, so only SIGUSR1 can warn of the limit.
         """
         self._refresh()
         if self._fields.get("JobState") != "RUNNING":
@@ -139,7 +141,7 @@ class SlurmJob:
             return float(kill_wait[1]) if kill_wait else KILL_WAIT_S, False
         is_preempted = self._read_time("Preempt") < math.inf
         is_late = self.left_s < min(max(WARNING_S, self._limit_s / 10), self._limit_s * 0.75)
-        return self.left_s, is_preempted or is_late
+        return self.left_s, is_preempted or (is_late and number == signal.SIGUSR1)
 
     def has_lost_nodes(self) -> bool:
         self._refresh()

@@ -32,7 +32,7 @@ def read_signal(number: int) -> Interruption:
     seconds = read_drain_seconds() or (POD_GRACE_S if is_pod() else None)
     ends_allocation = False
     if find_slurm_job():
-        left_s, ends_allocation = SlurmJob(find_slurm_job()).explain_signal()
+        left_s, ends_allocation = SlurmJob(find_slurm_job()).explain_signal(number)
         seconds = max(0.0, left_s) if left_s < 3600 else seconds
     why = f"got {signal.Signals(number).name}"
     return Interruption(why, 128 + number, seconds, ends_allocation, signaled_at=signaled_at)

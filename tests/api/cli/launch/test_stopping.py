@@ -35,7 +35,7 @@ def show_job(project, monkeypatch):
 @pytest.mark.parametrize(
     ("shown", "seconds", "wants_requeue"),
     [
-        pytest.param({"left_s": 300}, 300, True, id="warning of the time limit"),
+        pytest.param({"left_s": 300}, 300, False, id="scancel --signal near the time limit"),
         pytest.param({"left_s": 30, "preempted": 1}, 30, True, id="preemption"),
         pytest.param({"left_s": 0, "state": "COMPLETING"}, 45, False, id="scancel"),
         pytest.param({"left_s": 12 * HOUR_S}, None, False, id="scancel --signal"),
@@ -46,6 +46,12 @@ def test_slurm_says_what_a_signal_means(show_job, shown, seconds, wants_requeue)
     interruption = read_signal(signal.SIGTERM)
     assert interruption.seconds == (seconds and pytest.approx(seconds, abs=5))
     assert (interruption.wants_requeue, interruption.exit_code) == (wants_requeue, 143)
+
+
+@pytest.mark.parametrize(("left_s", "wants_requeue"), [(300, True), (12 * HOUR_S, False)])
+def test_a_late_sigusr1_warns_of_the_time_limit(show_job, left_s, wants_requeue):
+    show_job(left_s)
+    assert read_signal(signal.SIGUSR1).wants_requeue == wants_requeue
 
 
 def test_a_slow_save_begins_earlier(show_job):
