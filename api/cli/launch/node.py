@@ -21,9 +21,8 @@ from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Any
 
-from api.cli.launch.runs import HEARTBEAT_S
+from api.cli.launch.runs import HEARTBEAT_S, has_lost_run
 from keepstep.client.run_folders import HEARTBEAT
-from keepstep.system.nfs import revalidate
 from orchestrator.cluster.processes import capacity
 from orchestrator.cluster.processes.cluster_record import (
     LOG,
@@ -67,6 +66,7 @@ class LaunchNode:
         pem = ray_tls.issue_pem(token, {*ray_tls.list_local_hosts(), host or LOOPBACK})
         certificate = ray_tls.write_pem(self._folder / CERTIFICATE, pem)
         self._cluster = cluster = replace(cluster, certificate=str(certificate))
+        # Variables for the server's own processes, which share this node if it is the only one.
         self.here: Mapping[str, str] = {} if host else folder_variables(cluster)
         self.running: dict[str, Any] = {}  # the fields of ``RunningNode``
         self.problem: str | None = None
@@ -178,11 +178,11 @@ def main() -> None:
         end()
 
     def beat(state_dir: Path) -> None:
-        while not revalidate(state_dir.with_name(str(int(state_dir.name) + 1))).exists():
+        while not has_lost_run(state_dir):
             with suppress(OSError):  # the storage may come back
                 os.utime(state_dir / HEARTBEAT)
             time.sleep(HEARTBEAT_S)
-        send("another launch has taken over the run")
+        send("another launch has taken over the run, or it was deleted")
         end()
 
     following = start_thread(follow_launch)

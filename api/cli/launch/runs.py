@@ -139,6 +139,17 @@ def begin_launch(run: RunFolder) -> Path:
     return state_dir
 
 
+def has_lost_run(state_dir: Path) -> bool:
+    """Return whether a newer launch has the run, or the run is deleted. False in an outage."""
+    marker = state_dir.parents[2] / ".gitignore"  # storage that is not mounted has no files either
+    was_mounted = os.path.exists(marker)
+    try:
+        names = os.listdir(revalidate(state_dir.parent))
+    except OSError as error:
+        return isinstance(error, FileNotFoundError) and was_mounted and os.path.exists(marker)
+    return max(map(int, filter(str.isdecimal, names)), default=0) != int(state_dir.name)
+
+
 def _await_end(run: RunFolder, heartbeat: Path) -> None:
     """Wait until an earlier launch must have ended. Raises StillRunning."""
     with suppress(FileNotFoundError):  # it has ended in order

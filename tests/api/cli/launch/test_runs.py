@@ -3,6 +3,7 @@
 import itertools
 import os
 import shlex
+import shutil
 import stat
 import subprocess
 import time
@@ -172,3 +173,22 @@ def test_a_silent_launch_keeps_its_run_until_its_ranks_must_have_ended(run, monk
     begin_launch(run)
     assert begin_launch(run).name == "2"
     assert time.monotonic() - silent_since >= 0.3
+
+
+def test_a_frozen_launch_has_lost_its_run_after_any_number_of_others(run):
+    frozen = begin_launch(run)
+    assert not runs.has_lost_run(frozen)
+    end_heartbeat(frozen / HEARTBEAT)
+    for _ in range(3):
+        end_heartbeat(begin_launch(run) / HEARTBEAT)
+        assert runs.has_lost_run(frozen)
+
+
+def test_a_launch_loses_its_run_by_a_deletion_but_not_by_an_outage(run):
+    prepare_runs_folder(run.path.parent)
+    state_dir = begin_launch(run)
+    away = run.path.parent.rename("away")
+    assert not runs.has_lost_run(state_dir)
+    away.rename(run.path.parent)
+    shutil.rmtree(run.path)
+    assert runs.has_lost_run(state_dir)
