@@ -107,7 +107,7 @@ def lead_launch(
         supervisor = JobSupervisor(client, server.control, run, allocation, own_record, progress)
         supervisor.follow(node, peers)
         with suppress(ClientError, OSError):
-            job_start.remove_superseded_checkpoints(client, supervisor.job)
+            job_start.remove_superseded_checkpoints(client, run, supervisor.job)
     return _conclude(supervisor, run, progress.first_step, options, allocation)
 
 

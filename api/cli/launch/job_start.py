@@ -11,7 +11,7 @@ from api.cli.launch.terminal import pause
 from keepstep.cli.spec_overrides import parse_changes
 from keepstep.client.client import FINAL, Client
 from keepstep.client.errors import BadInput
-from keepstep.client.run_folders import JobRecord
+from keepstep.client.run_folders import JobRecord, RunFolder
 from keepstep.client.submission.job_file import apply_changes
 from keepstep.launcher.command.command_line import find_tool
 from keepstep.schemas import Job
@@ -57,6 +57,12 @@ def build_spec(
         "in_place": {"restarts": options.max_restarts or 0},
         "rehearse": options.rehearse,
     }
+    for field in (setting.partition("=")[0] for setting in options.settings):
+        if field.partition(".")[0] in ("env", "secrets"):
+            raise BadInput(
+                "does not go with `keepstep launch`. Ranks inherit your variables, so export it",
+                field=field,
+            )
     changes = parse_changes(options.settings)
     for field in changes.keys() & {"name", "command", "working_dir", "sweep"}:
         raise BadInput("does not go with `keepstep launch`; remove it", field=field)
@@ -93,8 +99,6 @@ def start_job(
     changes.pop("start_from", None)
     if "framework" in changes:  # or it would return to its default
         changes["strategy"] = planned["strategy"]
-    # A plan hides secrets.
-    changes |= {name: spec[name] for name in ("env", "secrets") if name in spec}
     return client.retry(job["id"], changes=changes)
 
 
@@ -104,18 +108,20 @@ def _await_state(client: Client, job: Job, is_reached: Callable[[str], bool]) ->
     return job
 
 
-def remove_superseded_checkpoints(client: Client, job: Job) -> None:
+def remove_superseded_checkpoints(client: Client, run: RunFolder, job: Job) -> None:
     """Of the jobs that ``job`` continues, keep only pinned checkpoints and the one it began with.
 
-    Otherwise each requeue with new arguments would leave a whole set.
+    Otherwise each requeue with new arguments would leave a whole set. A finished job keeps its
+    result.
     """
     origin = job["origin"]
     if origin is None or (job["checkpoint_step"] or 0) <= origin["step"]:
         return
     parents = {each["id"]: each["parent"] for each in client.list()}
+    finished = {record.job["id"] for record in run.read_records() if record.is_finished}
     ancestor = job["parent"]
     while ancestor in parents:
-        for checkpoint in client.checkpoints(ancestor):
+        for checkpoint in () if ancestor in finished else client.checkpoints(ancestor):
             if not checkpoint["pinned"] and checkpoint["url"] != origin["url"]:
                 open_folder(checkpoint["url"]).remove_all()
         ancestor = parents[ancestor]

@@ -98,6 +98,8 @@ def test_the_python_is_the_one_on_the_path(project, set_variables):
         ("--nproc-per-node gpu train.py", "shows no GPU"),
         ("--nnodes 2 train.py", "--rdzv-endpoint"),
         ("--set command=x train.py", "command"),
+        ("--set secrets.HF_TOKEN train.py", "inherit your variables"),
+        ("--set env={A:1} train.py", "inherit your variables"),
     ],
 )
 def test_a_mistake_is_named(line, named):
