@@ -242,8 +242,9 @@ def _judge_large_arrays(unequal: list[ValueDistance]) -> tuple[Verification, Val
 
     by_distance = sorted(unequal, key=lambda array: array.raw)
     typical = by_distance[(len(by_distance) - 1) // 2]  # the lower median
+    # If cuDNN chooses other kernels after a restart, single arrays of a ResNet are 2 % apart.
     are_all_near = all(
-        trimmed.get(array, 0.0) <= CLOSE and array.beyond_resolution < DIFFERS for array in unequal
+        max(trimmed.get(array, 0.0), array.beyond_resolution) < DIFFERS for array in unequal
     )
     if typical.raw <= CLOSE and are_all_near:
         return Verification.CLOSE, typical

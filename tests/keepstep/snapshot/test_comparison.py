@@ -34,6 +34,7 @@ ROUNDED = UPDATE + NOISE / 256
         (make_sample(seconds=7.0), "exact", "timer/seconds (2, now 7)"),
         (make_sample(ROUNDED, ROUNDED), "close", "within the tolerance for rounding"),
         (make_sample(ROUNDED, ROUNDED, bias=NOISE), "close", "% of its update"),
+        (make_sample(UPDATE * 1.02, ROUNDED), "close", "% of its update"),
         (make_sample(UPDATE * 1.02), "unverified", "model/first, by 2.0 %"),
         (make_sample(UPDATE * 1.1, ROUNDED), "unverified", "rounding or a small fault"),
         (make_sample(UPDATE + ONE_ROW * 2), "unverified", "model/first"),
