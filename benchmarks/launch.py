@@ -1,7 +1,7 @@
 """Measure what `keepstep launch` adds to torchrun's start and end, and its recovery against a server's.
 
-``python benchmarks/launch.py [--rounds 5] [--ranks 2]``. The two launchers take turns with the same script. A bare Ray starts, and answers one
-call of an actor. The first round and the first kill do not count.
+``python benchmarks/launch.py [--rounds 5] [--ranks 2]``. The two launchers take turns with the same script. A bare Ray starts, and answers
+one call of an actor. The first round and the first kill do not count.
 """
 
 import argparse
