@@ -243,7 +243,7 @@ def find_secrets(env: Mapping[str, str]) -> list[str]:
     ]
 
 
-_PASSWORD_NAME = re.compile(
+PASSWORD_NAME = re.compile(
     r"PASSW|PASSPHRASE|SECRET|(API|ACCESS|AUTH|PRIVATE|HF)_?(KEY|TOKEN)"
     r"|(PASS|PWD?|AUTH|CREDS?|CREDENTIALS?)_?\d*$",
     re.IGNORECASE,
@@ -267,7 +267,7 @@ def select_secret_values(variables: Sequence[tuple[str, str]]) -> tuple[list[str
     secret = [
         value
         for name, value in variables
-        if (_PASSWORD_NAME.search(name) and not _SHELL_FOLDER.match(f"{name}={value}"))
+        if (PASSWORD_NAME.search(name) and not _SHELL_FOLDER.match(f"{name}={value}"))
         or has_url_secret(value)
         or _RANDOM_TEXT.search(value[:LONGEST_PASSWORD])
     ]

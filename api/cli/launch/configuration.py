@@ -29,7 +29,7 @@ from keepstep.common.script_inputs import (
     hash_file,
     is_handwritten,
 )
-from keepstep.common.secrets import find_secrets
+from keepstep.common.secrets import PASSWORD_NAME, find_secrets
 from keepstep.frameworks.site.sitecustomize import READS_VARIABLE
 from keepstep.protocol.node_files import write_atomically
 
@@ -136,7 +136,8 @@ def _hash_settings(command: Sequence[str], variables: Mapping[str, str]) -> dict
 
     Secrets are left out: a new token changes no result, and a hash can give away a password.
     """
-    names = filterfalse(_INCIDENTAL_VARIABLE.fullmatch, variables.keys() - find_secrets(variables))
+    secrets = [*find_secrets(variables), *filter(PASSWORD_NAME.search, variables)]
+    names = filterfalse(_INCIDENTAL_VARIABLE.fullmatch, variables.keys() - secrets)
     values = {f"${name}": variables[name] for name in names} | {ARGUMENTS: "\0".join(command)}
     job_id = re.compile(rf"(?<!\d){re.escape(variables.get('SLURM_JOB_ID', '#'))}(?!\d)")
     return {

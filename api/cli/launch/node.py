@@ -66,7 +66,7 @@ class LaunchNode:
         pem = ray_tls.issue_pem(token, {*ray_tls.list_local_hosts(), host or LOOPBACK})
         certificate = ray_tls.write_pem(self._folder / CERTIFICATE, pem)
         self._cluster = cluster = replace(cluster, certificate=str(certificate))
-        # Variables for the server's own processes, which share this node if it is the only one.
+        # If this is the only node, the server's driver cleans up its folders without a task of Ray.
         self.here: Mapping[str, str] = {} if host else folder_variables(cluster)
         self.running: dict[str, Any] = {}  # the fields of ``RunningNode``
         self.problem: str | None = None
@@ -173,6 +173,7 @@ def main() -> None:
     def follow_launch() -> None:
         with suppress(OSError):
             for seconds in messages:
+                # ``run_ray_node`` reads its deadline there, when the drain begins.
                 os.environ["KEEPSTEP_DRAIN_SECONDS"] = "" if seconds is None else str(seconds)
                 stop.set()
         end()

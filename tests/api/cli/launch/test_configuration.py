@@ -196,6 +196,12 @@ def test_no_value_is_stored(project: Project) -> None:
     assert "confidential" not in LOG.read_text()
 
 
+@pytest.mark.parametrize("name", ["DB_PASS", "MYSQL_PWD", "SECRET_1"])
+def test_not_even_the_hash_of_a_password_is_stored(project: Project, name: str) -> None:
+    project.prepare(**{name: "guessable"})
+    assert name not in LOG.read_text()
+
+
 def test_a_shell_script_counts_with_what_it_names_and_refers_to(project: Project) -> None:
     Path("run.sh").write_text('python train.py --config a.yaml --lr "${LR:-1}" $EXTRA')
     Path("a.yaml").write_text("seed: ${oc.env:SEED,0}")

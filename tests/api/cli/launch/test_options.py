@@ -2,10 +2,12 @@
 
 import os
 import shlex
+import subprocess
 import sys
 from pathlib import Path
 
 import pytest
+import yaml
 
 from api.cli.launch.allocation import read_allocation
 from api.cli.launch.job_start import build_spec
@@ -137,6 +139,15 @@ def test_the_pods_of_kubeflow_form_one_group(set_variables):
     second = allocation_of("train.py")
     assert first.group == second.group != ""
     assert (first.index, second.index) == (0, 1)
+
+
+def test_the_recipe_for_skypilot_names_the_first_node(set_variables):
+    page = (Path(__file__).parents[4] / "deploy/README.md").read_text()
+    recipe = yaml.safe_load(page.split("## SkyPilot")[1].split("```")[1].removeprefix("yaml"))
+    set_variables(SKYPILOT_NUM_NODES="2", SKYPILOT_NODE_RANK="1", SKYPILOT_NODE_IPS="first\nsecond")
+    line = subprocess.check_output(["bash", "-c", f'cd() {{ :; }}; keepstep() {{ echo "${{@:2}}"; }}; {recipe["run"]}'], text=True)
+    allocation = allocation_of(line)
+    assert (allocation.group.split()[0], allocation.index) == ("first", 1)
 
 
 def test_other_scripts_and_names_at_one_endpoint_are_other_groups_but_other_arguments_are_not():
