@@ -28,8 +28,6 @@ ROUTERS: tuple[APIRouter, ...] = (
 
 def install_pages(app: FastAPI) -> None:
     """Add all pages. No route of ROUTERS can skip the CSRF check."""
-    if not app.state.control.services.is_read_only:  # a command waits, and may need no page
-        rendering.compile_templates()
     install_error_pages(app)
     app.add_middleware(formats.TimeZoneMiddleware)
     for router in (rendering.router, login.public):

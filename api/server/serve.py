@@ -31,7 +31,6 @@ from api import server_record
 from api.joining.gate import JoinGate
 from api.security.single_sign_on import OidcProvider
 from api.server import port_security
-from api.server.app import create_app
 from api.server.port_security import ensure_certificate
 from keepstep.client.errors import SettingsError
 from keepstep.schemas import Invitation
@@ -83,6 +82,9 @@ def serve(
         _handle_stop_signals() as stop,
         open_server(settings, run_control_plane, as_service) as server,
     ):
+        from api.pages.rendering import compile_templates
+
+        compile_templates()
         stop.server = server.http
         ready(server.address, server.gate.invite() if settings.cluster_host else None)
         asyncio.run(server.http.serve(sockets=[server.listener]))
@@ -130,6 +132,9 @@ def open_server(
         # Notifications need an address for their links.
         with_url = settings.model_copy(update={"public_url": settings.public_url or address})
         control = stack.enter_context(run_control_plane(with_url, port_guards=guard_fds))
+        # Only now, so that Ray starts its workers while the routes load.
+        from api.server.app import create_app
+
         find_cluster = partial(embedded_cluster.find_cluster, settings.state_dir)
         gate = JoinGate(settings, control, address, find_cluster, as_service)
         provider = OidcProvider(settings) if settings.oidc_issuer else None

@@ -1,5 +1,6 @@
 """The program behind `keepstep launch`. ``keepstep.cli.entry`` starts it."""
 
+import gc
 import os
 import sys
 import traceback
@@ -19,10 +20,12 @@ from workers.system.caller import Caller
 from workers.system.network import STATE_INTERFACE
 
 REFUSED = 2
+STARTUP_OBJECTS = 200_000  # between garbage collections, which would add a fifth to the imports
 
 
 def main() -> int:
     block_stop_signals()
+    gc.set_threshold(STARTUP_OBJECTS)
     peers = None
     try:
         options = parse_options(sys.argv[1:])
