@@ -22,7 +22,7 @@ READ_A_JOB = {
     "keepstep/common/user_code.py",
     "workers/evidence/stacks.py",
 }
-SHOW_STACKS = {"keepstep/run/errors.py", "keepstep/launcher/command/program.py"}
+SHOW_STACKS = {"api/cli/launch/__main__.py", "keepstep/run/errors.py", "keepstep/launcher/command/program.py"}
 READ_OUR_SOURCE = {"keepstep/run/errors.py", "api/rest/openapi.py", "orchestrator/cluster/processes/node_supervisor.py"}
 
 
