@@ -20,6 +20,7 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import re
 import signal
 import socket
 import subprocess
@@ -60,6 +61,7 @@ _NO_LOG_FILES = (
     "keepstep: KeepStep takes the place of torchrun, so --redirects, "
     "--tee and --log-dir have no effect. Use `keepstep logs`"
 )
+_LOG_OPTION = re.compile(r"--(redirects|tee|log.dir)\b|-[rt]")
 _SAME_FAILURE_S = 5  # torchrun itself sends SIGKILL 30 s after the first failure
 
 
@@ -183,7 +185,8 @@ def _launch_agent(
     if _match_ranks(lambda: asked) is None:
         return _launch_all(api, config, partial(original, config, entrypoint, args, **options))
     rank = read_environment().position.rank
-    if rank == 0:  # torchrun keeps these options private, so we cannot tell whether they are set
+    # torchrun keeps these options private, so look at its command line.
+    if rank == 0 and any(map(_LOG_OPTION.match, sys.argv[: len(sys.argv) - len(args)])):
         print(_NO_LOG_FILES, file=sys.stderr, flush=True)
     # ``elastic_launch`` may pass a function instead of a program. Call it in this process.
     if callable(entrypoint):

@@ -60,6 +60,7 @@ from keepstep.protocol.messages import (
     LauncherOrder,
     LauncherReport,
     OpenStore,
+    PassOnInterrupt,
     Ready,
     StartRank,
     StoreEnded,
@@ -114,6 +115,7 @@ class Launcher:
     stores: dict[int, int] = field(default_factory=dict)  # pid -> generation
     # By rank pid, until all its processes have ended.
     terminations: dict[int, RankTermination] = field(default_factory=dict)
+    stop_signal: int = signal.SIGTERM
 
     def serve(self) -> ForkedChild | None:
         """Handle orders until the socket closes, then return None.
@@ -180,9 +182,11 @@ class Launcher:
                 return self.fork_rank(order, fds)
             case OpenStore():
                 return self.fork_store(order)
+            case PassOnInterrupt():
+                self.stop_signal = signal.SIGINT
             case Terminate(spared):
                 new_terminations = {
-                    pid: RankTermination(pid)
+                    pid: RankTermination(pid, self.stop_signal)
                     for pid, rank in self.ranks.items()
                     if rank not in spared
                 }

@@ -97,6 +97,7 @@ class RankTermination:
     """The termination of one rank, whose first process is ``root``."""
 
     root: int
+    stop_signal: int = signal.SIGTERM  # for programs in the foreground; others would ignore SIGINT
     root_exit_code: int | None = None  # exit code of the root, once it has ended
     signaled: set[int] = field(default_factory=set)
     # Exit codes of other signaled processes.
@@ -133,7 +134,8 @@ class RankTermination:
                 self.reader_poll_counts[pid] += 1
                 continue
             self.signaled.add(pid)
-            send_signal(pid, signal.SIGTERM)
+            is_in_foreground = not (tree[pid].is_shell or tree[pid].background)
+            send_signal(pid, self.stop_signal if is_in_foreground else signal.SIGTERM)
         return self.root_exit_code is None or bool(orphans)
 
     def child_ended(self, pid: int, code: int) -> None:

@@ -74,6 +74,11 @@ class Terminate(LauncherOrder):
 
 
 @dataclass(frozen=True)
+class PassOnInterrupt(LauncherOrder):
+    """From now on, ``Terminate`` sends SIGINT, because the user has pressed Ctrl-C."""
+
+
+@dataclass(frozen=True)
 class Kill(LauncherOrder):
     """Kill all descendants, except standbys and the stores of later generations."""
 

@@ -21,7 +21,7 @@ from pathlib import Path
 from typing import NoReturn
 
 from keepstep.protocol.node_files import NodeFiles
-from keepstep.protocol.rank_config import RankConfig, RankPosition
+from keepstep.protocol.rank_config import IN_PLACE_VARIABLE, RankConfig, RankPosition
 from keepstep.protocol.report import ErrorReport, ProtectionLevel, ProtectionReport
 from keepstep.protocol.status_page import StatusPage
 from keepstep.run.errors import write_error
@@ -192,6 +192,8 @@ def find_rank_mismatch(
         per_node = max(1, world_size * position.local_world_size // position.world_size)
     ranks = "1 rank" if position.world_size == 1 else f"{position.world_size} ranks"
     remedy = f"Set resources.processes_per_node to {per_node}"
+    if IN_PLACE_VARIABLE in os.environ:
+        remedy = f"Start the script itself with `keepstep launch --nproc-per-node {per_node}`"
     if multiprocessing.parent_process() is not None:
         remedy += ", and call your training function directly"
     return ProtectionReport(

@@ -74,7 +74,9 @@ def _report_new_drains(group: Group, assignment: Assignment, now: float) -> Grou
             continue
         if place.index in assignment.sick and assignment.sick[place.index].is_fatal:
             continue  # its incident says more
-        if assignment.vacate is None:
+        if assignment.vacate is None and group.spec.in_place:
+            text = f"the job will leave node {place.label}"
+        elif assignment.vacate is None:
             text = (
                 f"node {place.label} is being drained, so the job will leave it. "
                 f"`keepstep node get {place.label}` says why"

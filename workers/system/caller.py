@@ -15,6 +15,7 @@ from workers.system.background import start_thread
 
 # Its path, in the environment of a node that `launch` has started.
 CALLER_SOCKET = "KEEPSTEP_CALLER"
+INTERRUPTED = "interrupted"  # a file beside it
 
 
 @dataclass(frozen=True)
@@ -57,3 +58,11 @@ def fetch_caller() -> Caller | None:
         _, streams, _, _ = socket.recv_fds(link, 1, 3, socket.MSG_CMSG_CLOEXEC)
         with link.makefile("rb") as rest:
             return Caller(**json.load(rest) | {"streams": tuple(streams)})
+
+
+def has_pressed_ctrl_c() -> bool:
+    """Return whether the caller wants its script to get KeyboardInterrupt."""
+    return (
+        CALLER_SOCKET in os.environ
+        and Path(os.environ[CALLER_SOCKET]).with_name(INTERRUPTED).exists()
+    )

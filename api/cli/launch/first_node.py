@@ -178,7 +178,7 @@ def _conclude(
         say(f"the run {job['name']} has finished{kept}")
         return 0
     step = job["checkpoint_step"] or first_step
-    again = f". The same command continues from step {step}" if step else ""
+    again = f". Its next launch continues from step {step}" if step else ""
     if interruption is None:
         # After restarts, the message also says why there is no further one.
         is_known = supervisor.has_shown_failure and job["state"] == "FAILED" and not job["restarts"]

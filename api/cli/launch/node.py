@@ -40,7 +40,7 @@ from orchestrator.errors import Unavailable
 from workers.contract.names import LOOPBACK
 from workers.system import ray_tls
 from workers.system.background import start_thread
-from workers.system.caller import CALLER_SOCKET, Caller, serve_caller
+from workers.system.caller import CALLER_SOCKET, INTERRUPTED, Caller, serve_caller
 from workers.system.private_files import is_own_folder, lock_file, make_private
 
 PREFIX = "keepstep-launch-"
@@ -118,6 +118,10 @@ class LaunchNode:
 
     def gone(self) -> str | None:
         return self.problem
+
+    def pass_on_ctrl_c(self) -> None:
+        """Make the next drain stop the script with SIGINT instead of SIGTERM."""
+        (self._folder / INTERRUPTED).touch()
 
     def drain(self, seconds: float | None) -> None:
         """Make the job save or leave, and then end Ray. None: it may take as long as it needs."""

@@ -179,6 +179,8 @@ def decide_start(
     if options.fresh and not was_requeued:
         return Start.NEW
     if was_requeued or not changes:
+        if record.is_finished and options.rehearse and not record.job["spec"]["rehearse"]:
+            raise BadInput("cannot test a run that has finished; add --fresh", field="--rehearse")
         return Start.FINISHED if record.is_finished else Start.CONTINUE
     if options.resume:
         return Start.CONTINUE
@@ -189,5 +191,6 @@ def decide_start(
         return Start.NEW
     raise BadInput(
         f"the run {job['name']} is unfinished, and this has changed: {format_names(changes)}. "
-        "Add --resume to continue it anyway, --fresh to start over, or --name for another run"
+        "Write `keepstep launch --resume ...` to continue it anyway, --fresh to start over, "
+        "or --name for another run"
     )

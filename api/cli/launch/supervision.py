@@ -93,10 +93,7 @@ class JobSupervisor:
                 self._look()
                 found = found or (None if self.interruption else self._find_interruption())
             if found:
-                self.interruption = found
-                node.drain(found.seconds)
-                hint = ". Ctrl-C again quits at once" if number == signal.SIGINT else ""
-                say(f"{found.why}, so the job saves and stops{hint}")
+                self._stop(node, found, is_ctrl_c=number == signal.SIGINT)
             self._write_record()
         if node.problem and not self.interruption and not self._has_stopped:
             self.interruption = Interruption(node.problem, UNAVAILABLE, wants_requeue=True)
@@ -107,6 +104,19 @@ class JobSupervisor:
                 pause(LOOK_S, lambda: self._client.get(self.job["id"])["state"] != "PENDING")
                 self._look()
         self._write_record()
+
+    def _stop(self, node: LaunchNode, interruption: Interruption, is_ctrl_c: bool) -> None:
+        self.interruption = interruption
+        protection = self.job["protection"]
+        # KeepStep's callback makes a trainer save on SIGTERM.
+        has_callback = protection == "own_checkpoints" and not self.job["spec"]["restart"]["resume"]
+        can_save = protection == "snapshots" or has_callback
+        if is_ctrl_c and not can_save:
+            node.pass_on_ctrl_c()
+        node.drain(interruption.seconds)
+        action = "the job saves and stops" if can_save else "the script gets a signal to stop"
+        hint = ". Ctrl-C again quits at once" if is_ctrl_c else ""
+        say(f"{interruption.why}, so {action}{hint}")
 
     @property
     def _has_stopped(self) -> bool:

@@ -11,6 +11,7 @@ from pathlib import Path
 import psutil
 import pytest
 
+from keepstep import Client
 from tests.cluster.launched_training import WAIT_S, Training, train_under_torchrun
 from tests.waiting import wait_for
 
@@ -24,6 +25,14 @@ with open("starts", "a") as file:
     print("start", file=file)
 while not pathlib.Path("hurry").exists():
     time.sleep(0.05)
+"""
+SAVES_ON_CTRL_C = """
+import pathlib, time
+try:
+    pathlib.Path("started").touch()
+    time.sleep(600)
+except KeyboardInterrupt:
+    pathlib.Path("saved").touch()
 """
 
 
@@ -132,6 +141,21 @@ def test_a_script_that_answers_a_signal_with_code_0_has_not_finished(training, l
     training.hurry()
     assert launch("-- python train.py").wait() == 0
     assert starts.read_text() == "start\nstart\n"
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("words", ["train.py", "-- bash run.sh"])
+def test_an_unprotected_script_gets_ctrl_c(training, launch, words):
+    (training.folder / "train.py").write_text(SAVES_ON_CTRL_C)
+    (training.folder / "run.sh").write_text("python train.py\ntouch published\n")
+    first = launch(words)
+    wait_for("its start", (training.folder / "started").exists, WAIT_S)
+    with Client(state_dir=next(training.folder.glob(".keepstep/*/"))) as client:
+        wait_for("its training", lambda: client.list("RUNNING"), WAIT_S)
+    first.process.send_signal(signal.SIGINT)
+    assert first.wait() == 128 + signal.SIGINT
+    assert (training.folder / "saved").exists()
+    assert not (training.folder / "published").exists()
 
 
 @pytest.mark.exhaustive

@@ -41,6 +41,7 @@ from keepstep.system.process_tree import adopt_orphans, end_orphans
 from workers.agent.node_context import NodeContext
 from workers.agent.ranks.job_environment import JobEnvironment
 from workers.preparation.runtime import NODE_RUNTIME, PreparedRuntime
+from workers.system.caller import has_pressed_ctrl_c
 from workers.system.network import PortBlock
 from workers.system.processes import AGENT_MARK, end_group
 
@@ -421,6 +422,8 @@ class LauncherClient:
 
     def terminate_ranks(self, spared: list[int]) -> None:
         with contextlib.suppress(ConnectionError):  # the launcher has exited, and its ranks with it
+            if self._context.caller and has_pressed_ctrl_c():
+                self._link.send(messages.PassOnInterrupt())
             self._link.send(messages.Terminate(spared=spared))
 
     async def kill_ranks(self, generation: int) -> list[int]:

@@ -148,6 +148,7 @@ MOVE_S = 60.0  # for those to get ready
 MARGIN_S = 10.0  # besides two saves
 RETRY_S = 15.0  # of training between two tries to save
 HEAD = "the cluster's head is shutting down"
+LAUNCH = "`keepstep launch` is stopping"
 
 
 def follow_shutdowns(
@@ -196,7 +197,7 @@ def _choose_vacate(
     if previous is not None and previous.whole and previous.urgent:  # that decision is final
         return previous
     if any(shutdown.is_head for shutdown in shutdowns):
-        return Vacate(HEAD, whole=True, urgent=True)
+        return Vacate(LAUNCH if group.spec.in_place else HEAD, whole=True, urgent=True)
     name = next(place.label for place in group.spec.nodes if place.node_id in observation.shutdowns)
     why = f"node {name} is shutting down"
     is_too_late_to_move = any(now >= _compute_move_deadline(group, each) for each in shutdowns)

@@ -73,6 +73,12 @@ def test_a_changed_run_with_saved_steps_waits_for_the_users_choice():
         decide_start(make_record(), CHANGED, parse_options(["train.py"]), NEXT_BATCH_JOB)
 
 
+def test_a_finished_run_does_not_pass_for_a_rehearsal():
+    finished = make_record(is_finished=True, spec={"rehearse": False})
+    with pytest.raises(BadInput, match="--fresh"):
+        decide_start(finished, UNCHANGED, parse_options(["--rehearse", "train.py"]), ALONE)
+
+
 def test_a_script_that_failed_without_a_checkpoint_starts_again_after_its_fix():
     failed = make_record(state="FAILED", checkpoint_step=None)
     assert decide_start(failed, CHANGED, parse_options(["train.py"]), ALONE) is Start.NEW

@@ -80,7 +80,7 @@ exhaustive = partial(pytest.param, marks=pytest.mark.exhaustive)
 @pytest.mark.parametrize(
     ("tool", "ranks", "expected"),
     [
-        ("python -m torch.distributed.run --nproc_per_node 2", 2, ["2 15.0 true of-0"] * 2),
+        ("python -m torch.distributed.run --tee 3 --nproc_per_node 2", 2, ["2 15.0 true of-0"] * 2),
         exhaustive("torchrun --standalone --nproc_per_node 2 --max_restarts 3", 1, ["0 15.0 None of-0"] * 2),
         exhaustive("torchrun", 1, ["2 15.0 None of-0"]),
         exhaustive("python -m torch.distributed.launch --nproc_per_node 2", 2, ["2 15.0 true of-0"] * 2),
@@ -94,7 +94,7 @@ def test_a_tool_in_a_shell_script_goes_on_after_a_kill(tmp_path: Path, tool: str
     )
     assert (results, classes) == (expected, [FailureClass.INFRASTRUCTURE]), logs
     assert ("gave their launch tools different commands" in logs) == (ranks > 1)
-    assert ("--tee and --log-dir have no effect" in logs) == ("torch" in tool and len(expected) == ranks)
+    assert ("--tee and --log-dir have no effect" in logs) == ("--tee" in tool)
     assert ("Set resources.processes_per_node to 2" in logs) == (len(expected) > ranks)
 
 
