@@ -28,6 +28,7 @@ if TYPE_CHECKING:
     from keepstep.schemas import Job
 
 RUNS_FOLDER = ".keepstep"
+OWN_FOLDERS = ("jobs", "inputs", "installations", "launches")  # of a run
 DATABASE = "keepstep.db"
 RECORD = "launch.json"
 HEARTBEAT = "heartbeat"  # a launch keeps writing this file in its state folder, and ends without it
@@ -157,7 +158,12 @@ class RunFolder:
                 raise BadInput(f"{other_id} starts from a checkpoint of {job_id}; delete it first")
         # These go first, so that `ls` still shows what an interrupted deletion has left.
         shutil.rmtree(folder / "checkpoints", ignore_errors=True)
-        shutil.rmtree(self.path if self._list_job_folders() == [folder] else folder)
+        shutil.rmtree(folder)
+        if not self._list_job_folders():
+            for name in OWN_FOLDERS:
+                shutil.rmtree(self.path / name, ignore_errors=True)
+            with suppress(OSError):  # the script may have saved its results there too
+                self.path.rmdir()
 
 
 def list_runs(runs_folder: Path) -> list[RunFolder]:

@@ -62,7 +62,8 @@ def lead_launch(
         heartbeat = str(state_dir.relative_to(options.state_dir) / HEARTBEAT)
         peers.claim(heartbeat)
         record = next(reversed(run.read_records()), None)
-        changes = list_changes(run, options.command, caller.variables)
+        find_changes = partial(list_changes, run, options.command, caller.variables)
+        changes = find_changes()
         start = runs.decide_start(record, changes, options, allocation)
         if record and start is runs.Start.FINISHED:
             run.write_record(
@@ -104,7 +105,9 @@ def lead_launch(
         despite = f", with changes to {format_names(changes)}" if changes and not is_new else ""
         say(f"the run {run.path.name} {begins}{despite}")
         own_record = runs.begin_record(job, record, allocation, inputs)
-        supervisor = JobSupervisor(client, server.control, run, allocation, own_record, progress)
+        supervisor = JobSupervisor(
+            client, server.control, run, allocation, own_record, progress, find_changes
+        )
         supervisor.follow(node, peers)
         with suppress(ClientError, OSError):
             job_start.remove_superseded_checkpoints(client, run, supervisor.job)

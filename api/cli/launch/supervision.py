@@ -3,6 +3,7 @@
 import math
 import signal
 import time
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
 from datetime import datetime
@@ -16,6 +17,7 @@ from api.cli.launch.terminal import Interrupted, pause, say, wait_for_signal
 from keepstep.client.client import FINAL, Client
 from keepstep.client.errors import ApiError, ServerDown
 from keepstep.client.run_folders import JobRecord, RunFolder
+from keepstep.common.formatting import format_names
 from keepstep.protocol.notes import NOTE_REASONS
 from keepstep.protocol.reasons import WARNINGS, EventReason, Reason
 from orchestrator.bootstrap import ControlPlane
@@ -53,7 +55,9 @@ class JobSupervisor:
         allocation: Allocation,
         record: JobRecord,
         progress: LaunchProgress,
+        list_changes: Callable[[], list[str]],
     ) -> None:
+        self._list_changes = list_changes
         self.job = job = record.job
         self.record = record
         self.interruption: Interruption | None = None
@@ -89,7 +93,7 @@ class JobSupervisor:
                 raise Interrupted(number)
             peers.answer()
             found = read_signal(number) if number and not self.interruption else None
-            with suppress(ServerDown, Unavailable):  # the database is on storage that may be away
+            with suppress(ServerDown, Unavailable, OSError):  # the storage may be away
                 self._look()
                 found = found or (None if self.interruption else self._find_interruption())
             if found:
@@ -137,6 +141,8 @@ class JobSupervisor:
             if event.reason in SHOWN_EVENTS - (ECHOES_OF_STOP if self.interruption else set()):
                 say(event.message)
                 self.has_shown_failure = event.reason == EventReason.FAILURE
+        if job["restarts"] > before["restarts"] and (changes := self._list_changes()):
+            say(f"the script restarts with changes to {format_names(changes)}")
         if job["step"] and job["protection"] == "none" and not self._has_explained_protection:
             self._has_explained_protection = True
             texts = (job["protection_reason"], job["protection_cost"], job["protection_remedy"])

@@ -270,6 +270,12 @@ def test_a_run_is_deleted_job_by_job_but_not_under_a_newer_job(run: RunFolder, j
     assert not run.path.exists()
 
 
+def test_deletion_spares_what_the_script_has_saved_in_the_runs_folder(run: RunFolder, job_id: str) -> None:
+    (run.path / "model.pt").touch()
+    assert keepstep("job", "delete", job_id).returncode == 0
+    assert [path.name for path in run.path.iterdir()] == ["model.pt"]
+
+
 def test_deletion_spares_a_pin_and_ranks_that_may_still_run(run: RunFolder, job_id: str) -> None:
     (next(run.path.glob("jobs/*/checkpoints/step-*")) / "pinned").touch()
     assert "is pinned" in keepstep("job", "delete", job_id).stderr

@@ -120,14 +120,17 @@ def test_a_run_continues_after_a_signal_to_all_its_processes(training, launch, n
 def test_a_changed_script_continues_only_on_request(training, launch):
     first = launch()
     training.wait_for_step(3)
-    first.process.send_signal(signal.SIGINT)
-    assert first.wait() == 128 + signal.SIGINT
     with (training.folder / "train.py").open("a") as script:
         script.write("print('done')\n")
+    os.kill(training.read_steps()[-1].pid, signal.SIGKILL)
+    wait_for("its word on the change", lambda: "restarts with changes to train.py" in first.output, WAIT_S)
+    training.wait_for_step(8)
+    first.process.send_signal(signal.SIGINT)
+    assert first.wait() == 128 + signal.SIGINT
     training.hurry()
     assert launch().wait() == 2
     assert launch(f"--resume {TWO_RANKS}").wait() == 0
-    assert training.count_repeated_steps() <= 1
+    assert training.count_starts_from_scratch() == 1
 
 
 @pytest.mark.exhaustive

@@ -198,7 +198,8 @@ def obeys_max_restarts(group: Group, now: float, verdict: FailureVerdict | None 
         return False
     start = group.protection.last_start
     ran_s = (start.ended_at or now) - start.began_at if start else 0.0
-    may_be_loading = report == UNSEEN and ran_s < group.spec.timeouts.start_s
+    shows_steps = group.spec.framework not in ("plain", "jax")  # without a call of the script
+    may_be_loading = report == UNSEEN and shows_steps and ran_s < group.spec.timeouts.start_s
     if report is not None and not may_be_loading:
         return report.level is ProtectionLevel.NONE
     if verdict is None or verdict.from_outside or verdict.cause == FailureCause.CANNOT_START:
