@@ -15,10 +15,13 @@ import pytest
 from keepstep.protocol.report import NEVER_RESTORES
 from tests.workers.in_place import InPlaceJobs, launched
 from tests.workers.local_jobs import Jobs, jobs
+from tests.workers.make import NOW, spec
 from workers.contract.group_spec import InPlace, ResumePolicy
 from workers.contract.messages import Outcome
 from workers.contract.protection import LastStart, ProtectionState
 from workers.policy.diagnosis.protection import UNSEEN
+from workers.policy.model.group import new_group
+from workers.policy.recovery.budget import obeys_max_restarts
 
 __all__ = ["jobs", "launched"]
 
@@ -140,10 +143,11 @@ def test_an_unprotected_script_gets_another_attempt_only_on_request(launched: In
     assert launched.run(UNPROTECTED, attempt=2, first_generation=1, prior_protection=earlier) is outcome
 
 
-@pytest.mark.parametrize(("ran_s", "outcome"), [(60, Outcome.SUCCEEDED), (3600, Outcome.FAILED)])
-def test_a_script_without_visible_steps_counts_as_loading_only_for_a_while(launched: InPlaceJobs, ran_s: int, outcome: Outcome) -> None:
+@pytest.mark.parametrize(("framework", "ran_s", "is_loading"), [("pytorch", 60, True), ("pytorch", 3600, False), ("plain", 60, False)])
+def test_a_script_without_visible_steps_counts_as_loading_only_for_a_while(framework: str, ran_s: int, is_loading: bool) -> None:
     earlier = ProtectionState(UNSEEN, last_start=LastStart(1, 1 + ran_s, is_preparing=True, is_unprotected=True))
-    assert launched.run("", attempt=2, first_generation=1, prior_protection=earlier) is outcome
+    group = new_group(spec(framework=framework, in_place=InPlace(), prior_protection=earlier), NOW)
+    assert obeys_max_restarts(group, NOW) != is_loading
 
 
 PREPARES = """
