@@ -16,7 +16,7 @@ VARIABLE_READS = LibraryPatch(
 )
 SCRIPT_INPUTS = LibraryPatch(
     "python.script_inputs",
-    "see which modules a script imports under `keepstep launch`, and which files it overwrites",
+    "see which modules a script imports under `keepstep launch`, and which files it opens",
     {"SourceFileLoader": "get_code", "io": "open", "builtins": "open", "os": "rename replace"},
 )
 # The public ``run_module`` runs the code in another namespace than ``__main__``, and takes it away

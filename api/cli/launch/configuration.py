@@ -13,28 +13,31 @@ from contextlib import suppress
 from hashlib import sha256
 from itertools import filterfalse
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from api.cli.launch.terminal import say
 from keepstep.client.run_folders import LEASE_S, RECORD, RunFolder
 from keepstep.common.script_inputs import (
     FILE,
+    FOLDER,
     MAX_HASHED_BYTES,
+    OPENED,
     OUTPUT,
     START,
     VARIABLE,
     InputLog,
     encode_entry,
     find_named_files,
+    find_named_folders,
+    hash_again,
     hash_file,
+    hash_folder,
+    hash_text,
     is_handwritten,
+    record_outputs,
 )
 from keepstep.common.secrets import PASSWORD_NAME, find_secrets
 from keepstep.frameworks.site.sitecustomize import READS_VARIABLE
 from keepstep.protocol.node_files import write_atomically
-
-if TYPE_CHECKING:
-    from keepstep.schemas import Job
 
 INPUTS = "inputs"
 ARGUMENTS = "the arguments"
@@ -68,7 +71,8 @@ def remember_configuration(
     in_use = [folder / record.inputs for record in run.read_records()]
     for unused in set(folder.glob("*")).difference(in_use):
         unused.unlink(missing_ok=True)
-    entries = {} if is_new else InputLog(in_use[-1]).entries
+    log = InputLog(folder / inputs)
+    entries = log.entries = {} if is_new else InputLog(in_use[-1]).entries
     files = [*map(os.path.relpath, find_named_files(command))]
     # A new interpreter finds our hooks only there, because KeepStep is not installed in it.
     if _REPLACES_MODULE_PATH.search("\n".join([*command, *map(_read_settings, files)])):
@@ -78,7 +82,12 @@ def remember_configuration(
         )
     files += [name for kind, name in entries if kind == FILE]
     entries |= {(FILE, name): hash_file(name) for name in files}
+    entries |= {(OPENED, name): hash_text(name) for name in log.select(OPENED)}
     entries[START, "folder"] = os.getcwd()
+    folders = {*log.select(FOLDER), *map(log.shorten, find_named_folders(log, command))}
+    entries |= {
+        (FOLDER, name): hash_folder(name) for name in folders.difference(log.select(OUTPUT))
+    }
     entries[START, "time"] = time.time()
     entries[START, "settings"] = _hash_settings(command, variables)
     folder.mkdir(parents=True, exist_ok=True)
@@ -95,15 +104,21 @@ def list_changes(run: RunFolder, command: Sequence[str], variables: Mapping[str,
     record = next(reversed(run.read_records()), None)
     if not record or not (log := InputLog(run.path / INPUTS / record.inputs)).entries:
         return []
+    # A killed job has not recorded its outputs. Do that only once: the record's time will move.
+    if (START, record.inputs) not in log.entries:
+        last_seen_at = (run.path / "jobs" / record.job["id"] / RECORD).stat().st_mtime
+        ended_at = last_seen_at if record.job["state"] in _AT_REST else last_seen_at + LEASE_S
+        record_outputs(log, os.getcwd(), ended_at)
+        log.add(START, record.inputs)
     start = log.select(START)
-    changes = []
+    changes = _list_changed_in_folders(log)
     names = {*log.select(VARIABLE), *_REFERENCE.findall(" ".join(command))}
-    for file, baseline in sorted(log.select(FILE).items()):
-        current = hash_file(file)
+    for file, baseline in sorted((log.select(OPENED) | log.select(FILE)).items()):
         # A file that is gone was temporary, or is on another node.
-        if baseline and current and (OUTPUT, file) not in log.entries:
-            names.update(_REFERENCE.findall(_read_settings(file)))
-            if current != baseline and not _may_be_output(file, run, record.job, start["time"]):
+        if baseline and (OUTPUT, file) not in log.entries and (now := hash_again(file, baseline)):
+            if " " not in baseline:  # it is no large data file
+                names.update(_REFERENCE.findall(_read_settings(file)))
+            if now != baseline and file not in changes:
                 changes.append(file)
     settings = _hash_settings(command, variables)
     for name in (ARGUMENTS, *(f"${name}" for name in sorted(names))):
@@ -112,14 +127,15 @@ def list_changes(run: RunFolder, command: Sequence[str], variables: Mapping[str,
     return changes
 
 
-def _may_be_output(file: str, run: RunFolder, job: Job, started_at: float) -> bool:
-    """Whether the run may have written a changed file, but was killed before it recorded that."""
-    if is_handwritten(file):
-        return False
-    last_seen_at = (run.path / "jobs" / job["id"] / RECORD).stat().st_mtime
-    ended_at = last_seen_at if job["state"] in _AT_REST else last_seen_at + LEASE_S
-    # A file that was moved here keeps its old time. The file server's clock may be behind ours.
-    return started_at - LEASE_S <= os.path.getmtime(file) <= ended_at
+def _list_changed_in_folders(log: InputLog) -> list[str]:
+    """Return the changed and removed files. New ones may be the outputs of other runs."""
+    return [
+        f"{folder}/{name}"
+        for folder, baselines in sorted(log.select(FOLDER).items())
+        if (OUTPUT, folder) not in log.entries and os.path.isdir(folder)
+        for name, baseline in baselines.items()
+        if baseline and hash_again(f"{folder}/{name}", baseline) != baseline
+    ]
 
 
 def _read_settings(file: str) -> str:

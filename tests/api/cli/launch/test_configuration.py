@@ -12,7 +12,7 @@ import pytest
 
 from api.cli.launch.configuration import INPUTS, list_changes, remember_configuration
 from keepstep.client.run_folders import JobRecord, RunFolder
-from keepstep.common.script_inputs import MAX_HASHED_BYTES
+from keepstep.common.script_inputs import MAX_FOLDER_ENTRIES, MAX_HASHED_BYTES, MAX_OPENED_FILES, OPENED, InputLog, hash_folder
 from keepstep.frameworks.site.sitecustomize import FOLDER
 from tests.workers.local_ranks import ranked
 
@@ -50,6 +50,7 @@ class Project:
 
 
 def edit(name: str, text: str = "# edited", after_s: float = 1) -> None:
+    Path(name).parent.mkdir(parents=True, exist_ok=True)
     Path(name).write_text(text)
     os.utime(name, (time.time() + after_s,) * 2)
 
@@ -143,6 +144,152 @@ def test_an_output_stays_one_after_the_run(project: Project) -> None:
     project.launch(NATIVE_WRITE, "data.bin")
     edit("data.bin")
     assert project.changes() == []
+
+
+def create(*names: str) -> None:
+    for name in names:
+        edit(name, "# first", after_s=-5)
+
+
+@pytest.mark.parametrize("name", ["conf/db/a.yaml", "data.pt", "words.txt"])
+@pytest.mark.parametrize("read", ["open({!r})", "pathlib.Path({!r}).read_bytes()", "os.chdir('..'); open('work/' + {!r}, 'r+b')"])
+def test_a_file_that_the_script_opens_counts_even_after_a_kill(project: Project, name: str, read: str) -> None:
+    create(name)
+    project.launch(read.format(name) + KILL)
+    assert project.changes() == []
+    edit(name, "# other", after_s=60)
+    edit("a.yaml")
+    assert project.changes() == [name]
+
+
+@pytest.mark.parametrize("name", ["a.yaml", "config.json"])
+def test_an_opened_configuration_counts_even_if_it_was_edited_during_the_run(project: Project, name: str) -> None:
+    create(name)
+    project.launch(f"open('{name}'); os.system('echo new > {name}')")
+    assert project.changes() == [name]
+
+
+def test_a_touch_is_no_change_of_a_text_that_is_opened_or_in_a_folder(project: Project) -> None:
+    create("m/config.json")
+    project.launch("open('a.yaml')", "m")
+    for name in ("a.yaml", "m/config.json"):
+        edit(name, "# first")
+    assert project.changes() == []
+
+
+@pytest.mark.parametrize("name", [".env", ".git/HEAD", "my_cache/a.json", "slurm-1.out", "hf_token.txt", "../scratch/a.yaml"])
+def test_an_opened_cache_log_secret_or_temporary_file_is_no_change(project: Project, name: str, tmp_path: Path) -> None:
+    create(name)
+    project.launch(f"open('{name}'); open('/proc/uptime'); open(os.__file__)", TMPDIR=str(tmp_path / "scratch"))
+    assert InputLog(LOG).select(OPENED) == {}
+
+
+@pytest.mark.parametrize(
+    ("name", "script"),
+    [
+        ("own.yaml", f"open('own.yaml'); open('own.yaml', 'w'){KILL}"),
+        ("own.yaml", f"os.system('sleep 0.02; echo new > own.yaml'); open('own.yaml'){KILL}"),
+        ("own.json", f"open('own.json'); os.system('echo new > own.json'){KILL}"),
+        ("last.pt", f"open('last.pt'); os.system('echo new > last.pt'){KILL}"),
+    ],
+)
+def test_an_opened_file_that_the_run_writes_is_no_change_in_later_launches(project: Project, name: str, script: str) -> None:
+    create(name)
+    project.launch(script)
+    assert project.changes() == []
+    project.launch(f"open('{name}')", is_new=False)
+    edit(name)
+    assert project.changes() == []
+
+
+def test_a_pipe_keeps_its_content(project: Project) -> None:
+    os.mkfifo("pipe.txt")
+    project.launch("os.system('echo all > pipe.txt &'); assert open('pipe.txt').read() == 'all\\n'")
+
+
+def test_all_workers_of_a_loader_share_one_limit(project: Project) -> None:
+    create(*(f"{number}.jpg" for number in range(1800)))
+    script = """
+for epoch in range(3):
+    if not os.fork():
+        for number in range(epoch, 1800, 3):
+            open(f'{number}.jpg').close()
+        os._exit(0)
+    os.wait()
+"""
+    project.launch(script)
+    assert len(InputLog(LOG).select(OPENED)) == MAX_OPENED_FILES
+
+
+@pytest.mark.parametrize("words", ["m", "--model_dir m/", "--out=x --data=none,m", "data.root=m"])
+def test_changed_and_removed_files_in_a_named_folder_count(project: Project, words: str) -> None:
+    create("m/a.safetensors", "m/same.bin", "m/deep/b.arrow")
+    project.launch("open('m/cache-1.arrow', 'w'); open('m/same.bin')", *words.split())
+    edit("m/new.bin", after_s=0)
+    assert project.changes() == []
+    project.record("SUCCEEDED")
+    edit("m/a.safetensors", "# other")
+    os.remove("m/deep/b.arrow")
+    assert project.changes() == ["m/a.safetensors", "m/deep/b.arrow"]
+
+
+def test_a_folder_that_a_shell_script_names_counts_from_each_resume(project: Project) -> None:
+    create("m/a.bin")
+    Path("run.sh").write_text("python train.py --data m")
+    project.command = ["bash", "run.sh"]
+    project.launch()
+    edit("m/a.bin")
+    assert project.changes() == ["m/a.bin"]
+    project.launch(is_new=False)
+    assert project.changes() == []
+
+
+@pytest.mark.parametrize(
+    ("words", "script"),
+    [
+        ("runs", f"open('runs/own.json', 'w'){KILL}"),
+        ("runs", f"os.mkdir('runs/own'){KILL}"),
+        ("runs", f"os.system('echo new > runs/last.pt'){KILL}"),
+        ("runs", f"os.remove('runs/last.pt'){KILL}"),
+        ("--output_dir runs", ""),
+        ("runs=1", ""),
+        (". ..", ""),
+    ],
+)
+def test_a_folder_with_outputs_is_no_change_even_if_other_runs_write_there(project: Project, words: str, script: str) -> None:
+    create("runs/last.pt", "runs/other/last.pt", "runs/old/last.pt")
+    project.launch(script, *words.split())
+    edit("runs/other/last.pt", after_s=60)
+    shutil.rmtree("runs/old")
+    assert project.changes() == []
+    project.launch(is_new=False)
+    edit("runs/other/last.pt", "# again")
+    assert project.changes() == []
+
+
+def test_a_folder_stays_an_output_if_another_run_overwrites_the_result(project: Project) -> None:
+    create("runs/last.pt")
+    project.launch("os.system('echo new > runs/last.pt')", "runs")
+    edit("runs/last.pt")
+    assert project.changes() == []
+
+
+def test_logs_and_unused_modules_in_a_named_folder_are_no_change(project: Project) -> None:
+    names = ("m/slurm-1.out", "m/.git/index", "m/unused.py")
+    create(*names)
+    project.launch("", "m")
+    for name in names:
+        edit(name)
+    assert project.changes() == []
+
+
+def test_the_walk_of_a_folder_ends_and_begins_at_its_top(project: Project) -> None:
+    create("m/z.bin", *(f"m/images/{number}.jpg" for number in range(100)))
+    for name in ("a", "b"):
+        os.symlink("..", f"m/images/{name}")
+    hashes = hash_folder("m")
+    assert len(hashes) == MAX_FOLDER_ENTRIES
+    assert "z.bin" in hashes
 
 
 def test_the_builtins_that_we_watch_work_as_before(project: Project) -> None:
