@@ -5,6 +5,7 @@ Each launch writes its own baseline, which counts only once a job's record names
 that ends before its job starts changes nothing. Call both functions in the user's folder.
 """
 
+import math
 import os
 import re
 import time
@@ -36,11 +37,14 @@ from keepstep.common.script_inputs import (
     record_outputs,
 )
 from keepstep.common.secrets import PASSWORD_NAME, find_secrets
+from keepstep.common.user_code import is_installed
 from keepstep.frameworks.site.sitecustomize import READS_VARIABLE
 from keepstep.protocol.node_files import write_atomically
 
 INPUTS = "inputs"
 ARGUMENTS = "the arguments"
+MODULE_PATH = "the folders in PYTHONPATH"
+SHORTEST_TOKEN = 16  # characters; a shorter value belongs to a name such as EOS_TOKEN
 # These differ by allocation, node or login, or a launcher sets them.
 _INCIDENTAL_VARIABLE = re.compile(
     r"""(KEEPSTEP|SLURMD?|SBATCH|SRUN|SALLOC|PBS|LSB|LSF|SGE|PMIX?|OMPI|MPI|MV2|PET|TORCHELASTIC
@@ -96,16 +100,20 @@ def remember_configuration(
     return {READS_VARIABLE: str(folder / inputs)}
 
 
-def list_changes(run: RunFolder, command: Sequence[str], variables: Mapping[str, str]) -> list[str]:
+def list_changes(
+    run: RunFolder, command: Sequence[str], variables: Mapping[str, str], is_live: bool = False
+) -> list[str]:
     """Return short names of what differs from the newest job, such as `model.py` or `$LR`.
 
-    Call it before this launch writes a ``JobRecord``.
+    Unless that job ``is_live``, call it before this launch writes a ``JobRecord``.
     """
     record = next(reversed(run.read_records()), None)
     if not record or not (log := InputLog(run.path / INPUTS / record.inputs)).entries:
         return []
+    if is_live:
+        record_outputs(log, os.getcwd(), math.inf)
     # A killed job has not recorded its outputs. Do that only once: the record's time will move.
-    if (START, record.inputs) not in log.entries:
+    elif (START, record.inputs) not in log.entries:
         last_seen_at = (run.path / "jobs" / record.job["id"] / RECORD).stat().st_mtime
         ended_at = last_seen_at if record.job["state"] in _AT_REST else last_seen_at + LEASE_S
         record_outputs(log, os.getcwd(), ended_at)
@@ -121,7 +129,7 @@ def list_changes(run: RunFolder, command: Sequence[str], variables: Mapping[str,
             if now != baseline and file not in changes:
                 changes.append(file)
     settings = _hash_settings(command, variables)
-    for name in (ARGUMENTS, *(f"${name}" for name in sorted(names))):
+    for name in (ARGUMENTS, MODULE_PATH, *(f"${name}" for name in sorted(names))):
         if {*start["settings"].get(name, ["unset"])}.isdisjoint(settings.get(name, ["unset"])):
             changes.append(name)
     return changes
@@ -152,9 +160,13 @@ def _hash_settings(command: Sequence[str], variables: Mapping[str, str]) -> dict
 
     Secrets are left out: a new token changes no result, and a hash can give away a password.
     """
-    secrets = [*find_secrets(variables), *filter(PASSWORD_NAME.search, variables)]
+    secrets = [name for name in find_secrets(variables) if len(variables[name]) >= SHORTEST_TOKEN]
+    secrets += filter(PASSWORD_NAME.search, variables)
     names = filterfalse(_INCIDENTAL_VARIABLE.fullmatch, variables.keys() - secrets)
     values = {f"${name}": variables[name] for name in names} | {ARGUMENTS: "\0".join(command)}
+    folders = filter(os.path.isdir, variables.get("PYTHONPATH", "").split(os.pathsep))
+    own_folders = filterfalse(is_installed, (f"{os.path.abspath(folder)}/" for folder in folders))
+    values[MODULE_PATH] = "\0".join(dict.fromkeys(map(os.path.relpath, own_folders)))
     job_id = re.compile(rf"(?<!\d){re.escape(variables.get('SLURM_JOB_ID', '#'))}(?!\d)")
     return {
         name: [sha256(os.fsencode(text)).hexdigest() for text in (value, job_id.sub("#", value))]

@@ -106,7 +106,13 @@ def lead_launch(
         say(f"the run {run.path.name} {begins}{despite}")
         own_record = runs.begin_record(job, record, allocation, inputs)
         supervisor = JobSupervisor(
-            client, server.control, run, allocation, own_record, progress, find_changes
+            client,
+            server.control,
+            run,
+            allocation,
+            own_record,
+            progress,
+            partial(find_changes, is_live=True),
         )
         supervisor.follow(node, peers)
         with suppress(ClientError, OSError):

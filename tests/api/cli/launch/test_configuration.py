@@ -333,6 +333,25 @@ def test_variables_of_the_allocation_and_secrets_are_no_change(project: Project)
     assert project.changes(**dict.fromkeys(names, "2")) == []
 
 
+def test_a_short_value_is_no_token(project: Project) -> None:
+    project.launch("os.getenv('LABEL_KEY')", LABEL_KEY="label")
+    assert project.changes(LABEL_KEY="target") == ["$LABEL_KEY"]
+
+
+def test_another_checkout_in_the_module_path_is_a_change_but_a_repeated_one_is_not(project: Project) -> None:
+    create("v1/model.py", "v2/model.py")
+    project.launch(PYTHONPATH="v1")
+    assert project.changes(PYTHONPATH="v1:v1:missing") == []
+    assert project.changes(PYTHONPATH="v2:v1") == ["the folders in PYTHONPATH"]
+
+
+def test_a_look_at_a_live_job_does_not_hide_its_later_outputs(project: Project) -> None:
+    project.launch(f"pass{KILL}", "data.bin")
+    assert list_changes(RUN, project.command, {}, is_live=True) == []
+    edit("data.bin")
+    assert project.changes() == []
+
+
 def test_a_batch_job_may_put_its_id_into_values(project: Project) -> None:
     project.launch("os.getenv('OUT'), os.getenv('STEPS')", "logs/100", SLURM_JOB_ID="100", OUT="out-100", STEPS="100")
     assert list_changes(RUN, ["python", "train.py", "logs/101"], {"SLURM_JOB_ID": "101", "OUT": "out-101", "STEPS": "100"}) == []
