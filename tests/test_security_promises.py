@@ -109,6 +109,13 @@ PROMISES = {
         "workers/coordinator/test_checkpoint_listing.py::test_another_project_cannot_offer_a_later_step_than_the_chosen_one",
         "workers/agent/ranks/test_rank_environment.py::test_the_state_of_another_project_counts_as_imported",
     ],
+    "A run of `keepstep launch`, from other users of its machines": [
+        "api/cli/launch/test_runs.py::test_the_folder_of_the_runs_is_private_and_hidden_from_git",
+        "api/cli/launch/test_configuration.py::test_no_value_is_stored",
+        "api/cli/launch/test_configuration.py::test_not_even_the_hash_of_a_password_is_stored",
+        "api/cli/test_launched_runs.py::test_runs_of_another_user_in_a_public_folder_are_ignored",
+        "api/cli/test_launched_runs.py::test_the_token_of_another_machine_goes_only_to_its_certificate",
+    ],
     "You, from a job or a repository": [
         "api/cli/test_terminal.py::test_no_command_lets_a_job_control_the_terminal",
         "api/pages/test_job.py::test_hostile_text_stays_text",

@@ -1,6 +1,8 @@
 """What commands print in an 80-column terminal, and what they print without a terminal."""
 
 import re
+import subprocess
+import sys
 from dataclasses import replace
 from pathlib import Path
 
@@ -75,10 +77,16 @@ def test_output_without_a_terminal_is_not_cut_or_wrapped(server: Running, jobs: 
     assert len(keepstep("ls").stdout.splitlines()) == 3
 
 
-@pytest.mark.parametrize("command", [[], *([name] for name in get_command(app).commands)])  # type: ignore[attr-defined]
+@pytest.mark.parametrize("command", [[], *([name] for name in get_command(app).commands if name != "launch")])  # type: ignore[attr-defined]
 def test_help_fits_in_80_columns(command: list[str]) -> None:
     shown = in_terminal(*command, "--help")
     assert [line for line in shown.splitlines() if len(line) > 80] == []
+
+
+def test_the_help_of_launch_fits_too() -> None:
+    """`launch` replaces its process."""
+    shown = subprocess.check_output([sys.executable, "-m", "keepstep.cli.main", "launch", "--help"], env={"COLUMNS": "80"}, text=True)
+    assert max(map(len, shown.splitlines())) <= 80
 
 
 def test_a_word_that_is_longer_than_the_line_stays_whole() -> None:
@@ -92,6 +100,7 @@ def test_the_help_lists_every_command_once_by_subject() -> None:
     lines = ("Overview:" + CliRunner().invoke(app, ["--help"]).output.partition("\nOverview:")[2]).splitlines()
     assert [line for line in lines if line[:1].strip()] == [
         "Overview:",
+        "Without a server:",
         "Jobs:",
         "Look inside a job:",
         "Results and numbers:",

@@ -58,7 +58,7 @@ def test_every_module_that_we_start_is_started_with_a_safe_path() -> None:
     files = [path for folder in ("api", "orchestrator", "workers", "benchmarks") for path in (SOURCES / folder).rglob("*.py")]
     starts = {str(path.relative_to(SOURCES)): re.findall(r'(?:"-P", )?"-m", ', " ".join(path.read_text().split())) for path in files}
     # These start a job's Python, which may be too old for -P. The doctor does so in a folder of its own.
-    in_a_jobs_python = ("preflight.py", "gpu_doctor/jobs.py")
+    in_a_jobs_python = ("preflight.py", "gpu_doctor/jobs.py", "launch/options.py")
     found = {path: words for path, words in starts.items() if words and not path.endswith(in_a_jobs_python)}
     assert len(found) >= 5
     assert {word for words in found.values() for word in words} == {'"-P", "-m", '}

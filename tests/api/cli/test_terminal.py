@@ -115,7 +115,7 @@ def test_only_known_modules_bypass_the_escaping_of_output() -> None:
     """``raw_stream`` is for output whose control characters all come from KeepStep. Downloads and `exec` are raw on purpose."""
     around = re.compile(r"\braw_stream\(|\.buffer\b|__stdout__|__stderr__|os\.write\(")
     found = {str(path.relative_to(top)) for top in CLI for path in top.rglob("*.py") if around.search(path.read_text())}
-    output = {"show.py", "follow.py"}
+    output = {"show.py", "follow.py", "launch/terminal.py"}
     commands = ("live", "files")
     assert found == {"demo.py", *output, *(f"commands/{name}.py" for name in commands)}
 
