@@ -27,7 +27,7 @@ from workers.contract.messages import Outcome
 
 CLI = [Path(__file__).parents[3] / package / "cli" for package in ("keepstep", "api")]
 # These ask no server.
-LOCAL_COMMANDS = {"up", "down", "doctor", "demo", "upgrade", "check", "release", "head", "worker", "record"}
+LOCAL_COMMANDS = {"launch", "up", "down", "doctor", "demo", "upgrade", "check", "release", "head", "worker", "record"}
 
 
 class HostileCluster(NoCluster):
