@@ -28,7 +28,7 @@ from keepstep.snapshot.layout import BLOCK, CHECKSUM_BYTES
 from keepstep.snapshot.slots import SectionKind, SlotHeader
 from keepstep.snapshot.writing.slot_file import SPARE, padded_size
 from keepstep.system.resource_limits import MARGIN, free_bytes
-from keepstep.system.shared_memory import map_populated
+from keepstep.system.shared_memory import reserve_and_map
 from workers.contract.agent_messages import HeldParity
 from workers.replication.peer_port import PeerChannel, PeerServer
 from workers.replication.sources import MemorySource, SectionAddress, SnapshotFound, list_extents
@@ -279,12 +279,11 @@ class ParityFile:
         capacity = status.st_size if can_keep_size else padded_size(size)
         if capacity > status.st_size:
             _check_free_bytes(self.path.parent, capacity - status.st_size)
-            os.posix_fallocate(file, 0, capacity)
         elif capacity < status.st_size:
             os.ftruncate(file, capacity)
         # Keep the mapping unless the file was replaced or resized.
         if (status.st_ino, capacity) != (self._inode, len(self.memory)):
-            self.memory = memoryview(map_populated(file, capacity))
+            self.memory = reserve_and_map(file, capacity)
             self._inode = status.st_ino
 
 

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import contextlib
 import ctypes
-import mmap
 import os
 import sys
 import threading
@@ -182,7 +181,7 @@ def _side_stream(device: torch.device) -> Any:
 class PageLock:
     """Page-locks a mapping if it can, and keeps it mapped and locked while this object lives."""
 
-    def __init__(self, memory: mmap.mmap, device: torch.device) -> None:
+    def __init__(self, memory: memoryview, device: torch.device) -> None:
         self.is_locked = False
         version = sys.modules["torch"].version
         # ``torch.version`` has an attribute for the vendor that torch was built for.
@@ -201,7 +200,7 @@ class PageLock:
             thread.start()
             thread.join()
 
-    def _lock(self, vendor: vendors.GpuVendor, memory: mmap.mmap, device: torch.device) -> None:
+    def _lock(self, vendor: vendors.GpuVendor, memory: memoryview, device: torch.device) -> None:
         address = ctypes.addressof(ctypes.c_char.from_buffer(memory))
         try:
             with _using_device(device):  # a new thread would start GPU 0
@@ -230,7 +229,7 @@ def _using_device(device: torch.device) -> Any:
 def _unlock(
     vendor: vendors.GpuVendor,
     address: int,
-    memory: mmap.mmap,
+    memory: memoryview,
     device: torch.device,
     locking_pid: int,
 ) -> None:

@@ -16,7 +16,6 @@ from __future__ import annotations
 
 import contextlib
 import ctypes
-import mmap
 import sys
 from collections.abc import Sequence
 from dataclasses import dataclass, field
@@ -95,7 +94,7 @@ class ArrayCopier:
 
     def __init__(
         self,
-        memory: mmap.mmap,
+        memory: memoryview,
         base: int,
         size: int,
         specs: Sequence[LeafSpec],
@@ -105,7 +104,7 @@ class ArrayCopier:
         self._memory = memory
         self._frozen = frozen
         self._layout = layout
-        self._view = memoryview(memory)[base : base + size]
+        self._view = memory[base : base + size]
         self._address = ctypes.addressof(ctypes.c_char.from_buffer(memory, base))
         self.targets: dict[int, Any] = {}
         self._batches = self._plan_batches(base, specs, layout)
@@ -291,7 +290,7 @@ def _assign(view: Any, array: Any) -> None:
         view[...] = array
 
 
-def _torch_view(memory: mmap.mmap, spec: LeafSpec, offset: int) -> torch.Tensor:
+def _torch_view(memory: memoryview, spec: LeafSpec, offset: int) -> torch.Tensor:
     import torch
 
     dtype = getattr(torch, spec.dtype)
@@ -300,7 +299,7 @@ def _torch_view(memory: mmap.mmap, spec: LeafSpec, offset: int) -> torch.Tensor:
     ).view(spec.shape)
 
 
-def _numpy_view(memory: mmap.mmap, spec: LeafSpec, offset: int) -> np.ndarray[Any, Any]:
+def _numpy_view(memory: memoryview, spec: LeafSpec, offset: int) -> np.ndarray[Any, Any]:
     import numpy as np
 
     dtype = numpy_type(spec.dtype)

@@ -28,7 +28,7 @@ from keepstep.snapshot.slots import (
 from keepstep.snapshot.writing.device_to_host import PageLock, devices_of
 from keepstep.snapshot.writing.host_copy import ArrayCopier
 from keepstep.snapshot.writing.plan import SlotPlan
-from keepstep.system.shared_memory import map_populated
+from keepstep.system.shared_memory import reserve_and_map
 from keepstep.system.xxh3 import Xxh3
 
 if TYPE_CHECKING:
@@ -45,7 +45,7 @@ class SlotFile:
 
     def __init__(self, path: Path) -> None:
         self.path = path
-        self.memory: mmap.mmap | None = None
+        self.memory: memoryview | None = None
         self.capacity = 0
         self.header = read_header(path) or NOTHING
         self._plan: SlotPlan | None = None
@@ -119,12 +119,8 @@ class SlotFile:
         self.memory = None
         fd = open_owned_file(self.path, os.O_RDWR | os.O_CREAT)
         try:
-            old_size = os.fstat(fd).st_size
-            self.capacity = max(old_size, padded_size(size))
-            if self.capacity > old_size:
-                # Reserve the memory now. Otherwise a full /dev/shm would cause SIGBUS at a write.
-                os.posix_fallocate(fd, 0, self.capacity)
-            self.memory = map_populated(fd, self.capacity)
+            self.capacity = max(os.fstat(fd).st_size, padded_size(size))
+            self.memory = reserve_and_map(fd, self.capacity)
         finally:
             os.close(fd)
 
@@ -190,7 +186,7 @@ def padded_size(size: int) -> int:
     return pages * mmap.PAGESIZE
 
 
-def _put_header(memory: mmap.mmap, header: SlotHeader) -> None:
+def _put_header(memory: memoryview, header: SlotHeader) -> None:
     packed = header.pack()
     memory[: len(packed)] = packed
 
