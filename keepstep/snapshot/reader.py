@@ -81,13 +81,39 @@ class MappedFile:
         Raises StateUnavailable, even after the last range: only then do we check that the slot was
         not overwritten meanwhile.
         """
-        try:
+        with self._explaining_errors():
             memory = self.mapped()
             view = memoryview(memory)
-            if self._places is None:
-                self._places = self._locate_own_arrays(view)
+            for offset, size in self._locate(ranges):
+                if size >= LARGE:  # map all its pages at once, which saves page faults
+                    page_offset = offset % mmap.PAGESIZE
+                    with contextlib.suppress(OSError, ValueError):
+                        memory.madvise(POPULATE_READ, offset - page_offset, size + page_offset)
+                yield self._check_length(view[offset : offset + size], size)
+        self._check_not_overwritten()
+
+    def read_through(
+        self, ranges: Sequence[ArrayRange], buffer: memoryview
+    ) -> Iterator[memoryview]:
+        with self._explaining_errors():
+            for offset, size in self._locate(ranges):
+                length = os.preadv(self._fd, [buffer[:size]], offset)
+                yield self._check_length(buffer[:length], size)
+        self._check_not_overwritten()
+
+    @contextlib.contextmanager
+    def _explaining_errors(self) -> Iterator[None]:
+        try:
+            yield
+        except StateUnavailable:
+            raise
         except (OSError, ValueError, StateError) as error:
             raise StateUnavailable(f"restore: cannot read {self._name}: {error}") from error
+
+    def _locate(self, ranges: Sequence[ArrayRange]) -> Iterator[tuple[int, int]]:
+        """Yield the offset in the file and the size of each range."""
+        if self._places is None:
+            self._places = self._locate_own_arrays(memoryview(self.mapped()))
         for path, start, size in ranges:
             # A missing array gets the size -1, so that every range of it fails the check.
             array_start, array_size = self._places.get(path, (0, -1))
@@ -95,15 +121,12 @@ class MappedFile:
                 raise StateUnavailable(
                     f"restore: {self._name} has no bytes {start} to {start + size} of {path}"
                 )
-            offset = array_start + start
-            if offset + size > len(view):
-                raise StateUnavailable(f"restore: {self._name} was truncated while it was read")
-            if size >= LARGE:  # map all its pages at once, which saves page faults
-                page_offset = offset % mmap.PAGESIZE
-                with contextlib.suppress(OSError):
-                    memory.madvise(POPULATE_READ, offset - page_offset, size + page_offset)
-            yield view[offset : offset + size]
-        self._check_not_overwritten()
+            yield array_start + start, size
+
+    def _check_length(self, data: memoryview, size: int) -> memoryview:
+        if len(data) < size:
+            raise StateUnavailable(f"restore: {self._name} was truncated while it was read")
+        return data
 
     def _locate_own_arrays(self, view: memoryview) -> dict[str, tuple[int, int]]:
         """Return the (start, size) in the file of each array of the own part."""

@@ -7,15 +7,18 @@ a script can keep a view of a snapshot.
 from __future__ import annotations
 
 import math
+import os
 import sys
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
-from typing import Any, NamedTuple, Protocol
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass, replace
+from typing import Any, NamedTuple, Protocol, runtime_checkable
 
 from keepstep.state.tree import MAPPINGS, SCALARS, LeafSpec, StateError, is_torch_tensor, numpy_type
 
 CHUNK = 8 << 20  # bytes per range, unless one row has more
+UPLOAD_THREADS = 12  # each reads a few GB per second
 
 
 class ArrayRange(NamedTuple):
@@ -34,6 +37,16 @@ class ArraySource(Protocol):
 
         They count only once the iteration has ended.
         """
+
+
+@runtime_checkable
+class ArrayFile(Protocol):
+    """An ArraySource that several threads may read at once."""
+
+    def read_through(
+        self, ranges: Sequence[ArrayRange], buffer: memoryview
+    ) -> Iterator[memoryview]:
+        """Like ``read``, but put the bytes of each range at the start of ``buffer``."""
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -104,6 +117,10 @@ class _PendingRead(NamedTuple):
     within: tuple[slice, ...]  # the wanted slices of the other dimensions
     target: Any
 
+    @property
+    def is_upload(self) -> bool:
+        return not getattr(self.target, "is_cpu", True) and self.rows.size <= CHUNK
+
 
 class ReadBatch:
     """Collects copies from saved arrays, and makes them when its ``with`` block ends.
@@ -121,9 +138,11 @@ class ReadBatch:
         if failure is not None:
             return
         for holder, reads in self._reads_by_holder.items():
-            chunks = holder.read([read.rows for read in reads])
-            for read, data in zip(reads, chunks, strict=True):
-                _copy_into_target(read, data)
+            uploads = [read for read in reads if read.is_upload]
+            if isinstance(holder, ArrayFile) and sum(read.rows.size for read in uploads) > CHUNK:
+                _upload_in_threads(holder, uploads)
+                reads = [read for read in reads if not read.is_upload]
+            _copy_into_targets(reads, holder.read([read.rows for read in reads]))
 
     def add(self, array: Any, target: Any, box: tuple[slice, ...] = ()) -> None:
         """Plan to fill ``target`` with ``array[box]``. An empty ``box`` means the whole array.
@@ -142,6 +161,9 @@ class ReadBatch:
 
     def _add_in_chunks(self, array: SavedArray, target: Any, box: tuple[slice, ...]) -> None:
         """Plan to read the rows of the box, about CHUNK bytes at a time."""
+        if not box and is_torch_tensor(target) and target.is_contiguous():  # its rows may be huge
+            target = target.view(-1)
+            array = replace(array, spec=replace(array.spec, shape=(math.prod(array.shape),)))
         row_slice = box[0] if box else slice(None)
         rows = range(array.shape[0])[row_slice]
         row_bytes = array.spec.size // array.shape[0]
@@ -162,6 +184,33 @@ class ReadBatch:
             target = sys.modules["numpy"].empty(array.shape, dtype)
         self.add(array, target)
         return target
+
+
+def _upload_in_threads(file: ArrayFile, reads: list[_PendingRead]) -> None:
+    """Fill tensors on accelerators. Each thread reads into a page-locked buffer of its own.
+
+    That is ten times as fast as uploads from a mapping, which the driver copies in one thread.
+    """
+    torch = sys.modules["torch"]
+    thread_count = min(UPLOAD_THREADS, len(os.sched_getaffinity(0)))
+    buffers = torch.empty(thread_count, CHUNK, dtype=torch.uint8, pin_memory=True).numpy()
+    device_index = reads[0].target.device.index
+    for device in {read.target.device for read in reads}:
+        torch.accelerator.synchronize(device)  # the script's stream may still write the targets
+
+    def upload_share(thread: int) -> None:
+        torch.accelerator.set_device_index(device_index)  # a new thread would start GPU 0
+        share = reads[thread::thread_count]
+        ranges = [read.rows for read in share]
+        _copy_into_targets(share, file.read_through(ranges, buffers[thread].data))
+
+    with ThreadPoolExecutor(thread_count, "keepstep-upload") as threads:
+        list(threads.map(upload_share, range(thread_count)))
+
+
+def _copy_into_targets(reads: list[_PendingRead], chunks: Iterator[memoryview]) -> None:
+    for read, data in zip(reads, chunks, strict=True):
+        _copy_into_target(read, data)
 
 
 def _copy_into_target(read: _PendingRead, data: memoryview) -> None:

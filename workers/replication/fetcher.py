@@ -20,7 +20,9 @@ import os
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
+from itertools import batched
 from pathlib import Path
 
 import xxhash
@@ -44,6 +46,8 @@ from keepstep.state.tree import StateError
 from workers.replication.sources import SectionAddress, SnapshotSource
 
 UNREACHABLE_S = 30.0  # how long we retry an unreachable source
+VERIFYING_THREADS = 8
+BLOCKS_PER_TASK = 64
 RETRY_S = 0.5
 
 
@@ -240,7 +244,7 @@ class _CancellableFile:
         """Read from ``offset`` into ``target``, and return the part of it that was filled."""
         with self._unless_cancelled():
             self._tick(len(target))
-            return target[: os.preadv(self._fd, [target], offset)]
+        return target[: os.preadv(self._fd, [target], offset)]  # several threads read at once
 
     def write(self, data: bytes | memoryview, offset: int) -> None:
         with self._unless_cancelled():
@@ -346,16 +350,20 @@ class _PartInFile:
         self._has_description = xxhash.xxh3_64_intdigest(text) == self._header.checksum(
             self.address.part
         )
-        # In a repair, read each block to see whether it is intact.
+        # Read each block to see whether it is intact. The ranks wait for that, so use their cores.
         if self._has_description and not self._is_new:
-            self._missing_blocks = {
-                offset for offset in sorted(self._missing_blocks) if not self._has_block(offset)
-            }
+            shares = batched(sorted(self._missing_blocks), BLOCKS_PER_TASK, strict=False)
+            with ThreadPoolExecutor(min(VERIFYING_THREADS, os.process_cpu_count() or 1)) as threads:
+                self._missing_blocks = set().union(*threads.map(self._find_damaged, shares))
         return self._has_description
 
-    def _has_block(self, offset: int) -> bool:
-        """Read a block from the file, and return whether it matches its checksum."""
-        block = self._buffer[: self._image_bytes - offset]
+    def _find_damaged(self, offsets: Sequence[int]) -> list[int]:
+        """Read blocks from the file, and return those that do not match their checksums."""
+        buffer = memoryview(bytearray(len(self._buffer)))
+        return [offset for offset in offsets if not self._has_block(offset, buffer)]
+
+    def _has_block(self, offset: int, buffer: memoryview) -> bool:
+        block = buffer[: self._image_bytes - offset]
         read_bytes = len(self._file.read(block, self._image_range.start + offset))
         return read_bytes == len(block) and matches_checksums(
             block, self._description_bytes, offset
