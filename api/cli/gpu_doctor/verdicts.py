@@ -113,7 +113,9 @@ def _iter_problems(case: Case, job: CaseResult, bare: CaseResult | None) -> Iter
         yield f"ranks share a GPU: {', '.join(devices)}"
     if not case.may_block:
         yield from job.warnings
-    first_bytes, resumed_bytes = (job.list_steps(start)[-1]["peak_bytes"] for start in (0, 1))
+    # Stop after the resume's first step: in its second, DDP may hold two sets of buckets.
+    first_bytes = job.list_steps(0)[-1]["peak_bytes"]
+    resumed_bytes = job.list_steps(1)[0]["peak_bytes"]
     if resumed_bytes > first_bytes * MEMORY_TOLERANCE:
         resumed, first = map(format_decimal_bytes, (resumed_bytes, first_bytes))
         yield f"the resume needed {resumed} of GPU memory, but the first start only {first}"

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import json
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import lru_cache
 from typing import Any
 
@@ -38,6 +38,7 @@ from keepstep.state.shards import (
 from keepstep.state.tree import StateError
 
 SAMPLED_VALUES = 1024
+FULL_SHARE = 0.9  # of a device's memory; the rest may be too fragmented for an array
 _HAS_AXIS_TYPES = hasattr(jax.sharding, "AxisType")
 
 
@@ -146,7 +147,7 @@ def node_to_array(node: dict[str, Any], like: Any, meshes: Sequence[Mesh]) -> ja
     """Rebuild an array.
 
     ``like`` is the script's value in its place, and ``meshes`` are those of the script's state.
-    Raises StateError.
+    If a device has no room for both arrays, ``like`` is deleted. Raises StateError.
     """
     description = json.loads(node[ARRAY])
     data = node["data"]
@@ -166,6 +167,8 @@ def node_to_array(node: dict[str, Any], like: Any, meshes: Sequence[Mesh]) -> ja
     local_boxes = [_index_to_box(index, shape) for index in indices.values()]
     with ReadBatch() as reads:
         pieces = [read_box(reads, data, box, np.empty(box.shape, dtype)) for box in local_boxes]
+    if isinstance(like, jax.Array) and not _has_room(indices, pieces):
+        like.delete()  # a script that still used it would have needed that room without us too
     # Use private functions. The public ones cannot create a weakly typed array, and ``device_put``
     # would start a collective to compare the values of all ranks.
     abstract_value = jax._src.core.ShapedArray(shape, dtype, weak_type=description["weak"])
@@ -178,6 +181,15 @@ def node_to_array(node: dict[str, Any], like: Any, meshes: Sequence[Mesh]) -> ja
         abstract_value, sharding, pieces, list(indices), committed=committed
     )
     return jax.random.wrap_key_data(array, impl=description["key"]) if description["key"] else array
+
+
+def _has_room(devices: Iterable[Any], pieces: Sequence[np.ndarray[Any, Any]]) -> bool:
+    """Whether each device can take its piece beside all that it holds. A CPU has no limit."""
+    return all(
+        usage["bytes_in_use"] + piece.nbytes < FULL_SHARE * usage["bytes_limit"]
+        for device, piece in zip(devices, pieces, strict=True)
+        if "bytes_limit" in (usage := device.memory_stats() or {})
+    )
 
 
 def to_node(value: Any) -> Any:
