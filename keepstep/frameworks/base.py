@@ -202,6 +202,10 @@ class FrameworkAdapter(ABC):
         """
         return 1
 
+    def has_tuned_kernels(self) -> bool:
+        """Whether each start chooses its kernels by timing them."""
+        return False
+
     # -- measuring
 
     def gradient_bytes(self, parts: dict[str, Any]) -> int | None:

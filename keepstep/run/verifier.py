@@ -443,7 +443,9 @@ class ResumeVerifier:
         try:
             before, rest = unpack_sample(sketch.body)
             after, _ = unpack_sample(rest)
-            verification, detail = compare_step(before, after, repeated.wait(), updates)
+            verification, detail = compare_step(
+                before, after, repeated.wait(), updates, self._framework.has_tuned_kernels()
+            )
         except (ValueError, TypeError, LookupError):
             verification = Verification.UNVERIFIED
             detail = "has a sketch that cannot be read"

@@ -70,11 +70,16 @@ class StepComparison(NamedTuple):
 
 
 def compare_step(
-    before: StateSample, first: StateSample, repeated: StateSample, device_updates: int = 1
+    before: StateSample,
+    first: StateSample,
+    repeated: StateSample,
+    device_updates: int = 1,
+    has_tuned_kernels: bool = False,
 ) -> StepComparison:
     """Compare two results of the step that began with ``before``. Only paths that both have count.
 
     ``device_updates``: how many updates the step has made on an accelerator.
+    ``has_tuned_kernels``: each start chooses its kernels by timing them, so it may get others.
     """
     first = {path: reading for path, reading in first.items() if path in repeated}
     # If the step has changed nothing, equal results prove nothing.
@@ -100,14 +105,12 @@ def compare_step(
     if verification.has_passed and others and not has_arrays:
         detail = f"changed no array of a part, and these values differ: {others}"
         return StepComparison(Verification.UNVERIFIED, detail)
-    # Many updates on an accelerator may amplify rounding to any distance. But no kernel rounds a
-    # learning rate, so its difference is a fault after any number of updates.
-    may_be_amplified = verification is Verification.DIFFERS and device_updates > MOST_UPDATES
-    if may_be_amplified and decisive and decisive.kind is not ReadingKind.RATE:
-        detail = (
-            f"differs in {decisive.path}, but its {device_updates} updates may amplify rounding"
-        )
-        return StepComparison(Verification.UNVERIFIED, detail)
+    # No kernel rounds a learning rate, so its difference is always a fault.
+    if verification is Verification.DIFFERS and decisive and decisive.kind is not ReadingKind.RATE:
+        excuse = _find_excuse(deciding, device_updates, has_tuned_kernels)
+        if excuse:
+            detail = f"differs in {decisive.path}, but {excuse}"
+            return StepComparison(Verification.UNVERIFIED, detail)
 
     detail = _describe_result(verification, decisive, first, repeated)
     if verification.has_passed:
@@ -117,6 +120,18 @@ def compare_step(
     elif others:
         detail += f". Also different: {others}"
     return StepComparison(verification, detail)
+
+
+def _find_excuse(
+    distances: list[ValueDistance], device_updates: int, has_tuned_kernels: bool
+) -> str | None:
+    """Return how rounding may have caused distances that otherwise prove a fault."""
+    if device_updates > MOST_UPDATES:
+        return f"its {device_updates} updates may amplify rounding"
+    trimmed = [distance.trimmed for distance in distances if distance.trimmed]
+    if has_tuned_kernels and trimmed and max(trimmed) < DIFFERS_ALONE:
+        return "cudnn.benchmark may have chosen kernels that round differently"
+    return None
 
 
 def _find_other_differences(

@@ -587,6 +587,9 @@ class TorchAdapter(FrameworkAdapter):
     def count_device_updates(self) -> int:
         return self._accumulation.most_updates if self.queue else 0
 
+    def has_tuned_kernels(self) -> bool:
+        return self.device.type == "cuda" and bool(torch.backends.cudnn.benchmark)
+
     def changed_since_step(self) -> bool:
         return self._accumulation.changed_since_step
 

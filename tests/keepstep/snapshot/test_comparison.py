@@ -95,3 +95,15 @@ def test_packing_keeps_every_bit() -> None:
     unpacked, rest = unpack_sample(pack_sample(sample) + b"rest")
     assert rest == b"rest"
     np.testing.assert_equal(unpacked, sample)
+
+
+@pytest.mark.parametrize(
+    ("repeated", "verification"),
+    [
+        (make_sample(UPDATE * 1.05, UPDATE * 1.05), "unverified"),
+        (make_sample(NOISE, NOISE), "differs"),
+        (make_sample(ROUNDED, ROUNDED, rate=0.91), "differs"),
+    ],
+)
+def test_tuned_kernels_excuse_only_a_small_distance(repeated: StateSample, verification: str) -> None:
+    assert compare_step(BEFORE, make_sample(), repeated, has_tuned_kernels=True).verification == verification
