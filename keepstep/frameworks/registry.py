@@ -414,7 +414,7 @@ SUPPORTED = {  # the oldest and the newest minor version
     "jax": ("0.5", "0.12"),
 }
 TESTED = {  # all tests run with these, so a runtime prefers them
-    "torch": "2.13",
+    "torch": "2.16",
     "torchdata": "0.11",
     "lightning": "2.6",
     "transformers": "5.27",

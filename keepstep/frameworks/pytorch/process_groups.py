@@ -129,7 +129,7 @@ def _serve_cpu_tensors() -> None:
     if dist.get_world_size() <= MAX_GLOO_RANKS:
         CPU_COLLECTIVES.check(ProcessGroup=dist.ProcessGroup)
         # Create a separate gloo group, and register its backend for the default group's CPU.
-        gloo = dist.new_group(backend="gloo", group_desc="cpu")._get_backend(CPU)
+        gloo = cast(Any, dist.new_group(backend="gloo", group_desc="cpu"))._get_backend(CPU)
         default_group = cast(dist.ProcessGroup, dist.group.WORLD)
         default_group._register_backend(CPU, dist.ProcessGroup.BackendType.GLOO, gloo)
         # We diagnose hangs with PyTorch's flight recorder, which knows a rank as a member of a

@@ -36,6 +36,9 @@ def estimated_first(model: LinearThatReadsData) -> Any:
     return model(BATCH)
 
 
+NEEDS_TRACING = pytest.mark.skipif(not hasattr(torch.jit, "trace"), reason="this torch has no TorchScript")
+
+
 def traced(model: LinearThatReadsData) -> Any:
     return torch.jit.trace(model, BATCH)(BATCH)
 
@@ -48,7 +51,7 @@ def run(shm: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Run]:
 
 
 @pytest.mark.filterwarnings("ignore:.*torch.jit.trace")
-@pytest.mark.parametrize("forward", [selectively_checkpointed, estimated_first, traced])
+@pytest.mark.parametrize("forward", [selectively_checkpointed, estimated_first, pytest.param(traced, marks=NEEDS_TRACING)])
 def test_a_forward_pass_that_uses_data_sees_nothing_of_the_copy(run: Run, forward: Callable[[LinearThatReadsData], Any]) -> None:
     model = LinearThatReadsData(8, 8)
     optimizer = torch.optim.SGD(model.parameters())

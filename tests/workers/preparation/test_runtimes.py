@@ -213,9 +213,9 @@ def test_an_existing_environment_is_used_and_not_changed(node: Node, index: Inde
 
 @pytest.mark.slow
 def test_the_framework_comes_in_its_tested_version_unless_the_job_chooses(node: Node, index: Index, tmp_path: Path) -> None:
-    for number in ("2.5.0", "2.13.0", "99.0"):
+    for number in ("2.5.0", "2.16.0", "99.0"):
         index.publish("torch", number)
-    for packages, wanted in ((("tool",), "2.13.0"), (("torch<2.6",), "2.5.0")):
+    for packages, wanted in ((("tool",), "2.16.0"), (("torch<2.6",), "2.5.0")):
         assert version(node.prepare(job(tmp_path, changes={"framework": "pytorch"}, packages=packages)), "torch") == wanted
 
 

@@ -85,7 +85,10 @@ def tied() -> torch.nn.Module:
         tied,
         lambda: torch.nn.utils.parametrizations.weight_norm(torch.nn.Linear(2, 2)),
         lambda: torch.nn.LSTM(2, 2),
-        lambda: torch.jit.script(torch.nn.Linear(2, 2)),
+        pytest.param(
+            lambda: torch.jit.script(torch.nn.Linear(2, 2)),
+            marks=pytest.mark.skipif(not hasattr(torch.jit, "script"), reason="this torch has no TorchScript"),
+        ),
     ],
 )
 def test_module_state_is_its_state_dict(make: Callable[[], torch.nn.Module]) -> None:
