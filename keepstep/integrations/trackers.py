@@ -29,10 +29,11 @@ from weakref import WeakSet
 from keepstep.common import training_exit
 from keepstep.common.arguments import mask_recent_times, stable_words
 from keepstep.common.protection_reports import open_status_page
+from keepstep.common.records import find_record
 from keepstep.common.tracker_flush import FLUSHERS
 from keepstep.patches.trainers import MLFLOW_RUN, WANDB_CONFIG, WANDB_RUN
 from keepstep.protocol.rank_config import RankConfig, read_environment
-from keepstep.run.stages.caller import describe_command, find_record, hash_value
+from keepstep.run.stages.caller import describe_command, hash_value
 from keepstep.run.step_down import find_run
 
 if TYPE_CHECKING:

@@ -14,11 +14,11 @@ from functools import cache, partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from keepstep.common.records import find_record
 from keepstep.frameworks.site.sitecustomize import RANK_PID_VARIABLE
 from keepstep.patches.launching import GROUP_CLAIMS
 from keepstep.protocol.rank_config import RankConfig, read_environment
 from keepstep.run.claim import refuse_launcher
-from keepstep.run.stages.caller import find_record
 
 if TYPE_CHECKING:
     from types import ModuleType

@@ -189,7 +189,7 @@ class _EnvironmentVariable(NamedTuple):
 
 BACKGROUND_VARIABLE = "KEEPSTEP_BACKGROUND_MB"
 BACKGROUND_MB = 32
-RECORDS_VARIABLE = "KEEPSTEP_RECORDS_DIR"  # see ``keepstep.run.stages.caller``
+RECORDS_VARIABLE = "KEEPSTEP_RECORDS_DIR"  # see ``keepstep.common.records``
 ARRAY_VARIABLE = "KEEPSTEP_ARRAY_INDEX"
 IN_PLACE_VARIABLE = "KEEPSTEP_IN_PLACE"  # set under `keepstep launch`
 # torchrun's variables for this rank as JSON, for a launch tool inside the job's command.

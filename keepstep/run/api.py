@@ -29,6 +29,7 @@ from keepstep.common.protection_reports import (
     require_protection,
     withdraw_protection,
 )
+from keepstep.common.records import CONCURRENT, has_record
 from keepstep.common.tracker_flush import FLUSHERS, flush_trackers
 from keepstep.common.training_exit import failure_callbacks
 from keepstep.common.user_code import adopt_calling_package
@@ -42,7 +43,7 @@ from keepstep.run.agent_link import AgentLink
 from keepstep.run.script_warnings import UnsavedStateWatch, check_loops
 from keepstep.run.snapshots import SAVE_ERRORS, Snapshotter
 from keepstep.run.stage_proof import StageProof
-from keepstep.run.stages.caller import CONCURRENT, StageCaller, find_caller, has_record
+from keepstep.run.stages.caller import StageCaller, find_caller
 from keepstep.run.stages.handover import StageOutcome, release_checkpoints
 from keepstep.run.stages.sequence import LastSnapshots, Stage, StageSequence
 from keepstep.run.step_plan import SnapshotStatus, StepPlan, plan_step

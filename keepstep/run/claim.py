@@ -20,12 +20,12 @@ from functools import cache
 from pathlib import Path
 from typing import NoReturn
 
+from keepstep.common.records import CONCURRENT, has_record, leave_record
 from keepstep.protocol.node_files import NodeFiles
 from keepstep.protocol.rank_config import IN_PLACE_VARIABLE, RankConfig, RankPosition
 from keepstep.protocol.report import ErrorReport, ProtectionLevel, ProtectionReport
 from keepstep.protocol.status_page import StatusPage
 from keepstep.run.errors import write_error
-from keepstep.run.stages.caller import CONCURRENT, has_record, leave_record
 from keepstep.system.process_tree import list_descendants
 
 

@@ -16,6 +16,7 @@ from keepstep.common.protection_reports import (
     publish_protection,
     unprotected_thread_ids,
 )
+from keepstep.common.records import CONCURRENT, has_record
 from keepstep.common.training_exit import watch_training
 from keepstep.protocol.notes import leave_note
 from keepstep.protocol.rank_config import RankConfig, read_environment
@@ -23,7 +24,7 @@ from keepstep.protocol.reasons import EventReason
 from keepstep.protocol.report import ProtectionLevel, ProtectionReport
 from keepstep.protocol.status_page import StatusPage
 from keepstep.run.claim import is_worker
-from keepstep.run.stages.caller import CONCURRENT, StageCaller, find_caller, has_record
+from keepstep.run.stages.caller import StageCaller, find_caller
 from keepstep.state.tree import StateError
 
 MAY_START_OVER = "A training got no saved state, so it may have started over. {}"

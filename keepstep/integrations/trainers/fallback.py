@@ -15,13 +15,14 @@ from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from keepstep.common.records import CONCURRENT, find_record, has_record
 from keepstep.integrations.trainers.resizing import SizeObstacle, keep_size
 from keepstep.protocol.node_files import NodeFiles, write_atomically
 from keepstep.protocol.rank_config import read_environment
 from keepstep.protocol.reasons import EventReason
 from keepstep.protocol.report import ProtectionLevel, ProtectionReport
 from keepstep.run.claim import is_worker
-from keepstep.run.stages.caller import CONCURRENT, StageCaller, find_record, has_record
+from keepstep.run.stages.caller import StageCaller
 from keepstep.run.stages.sequence import AmbiguousStage, describe_guess, is_only_later
 from keepstep.run.step_down import leave_warning
 from keepstep.state.saved_stages import StageKey, StageSummary, find_saved_stage

@@ -17,12 +17,13 @@ import torch
 import torch.distributed as dist
 
 from keepstep.common.file_formats import is_complete_file
+from keepstep.common.records import has_record, leave_record
 from keepstep.integrations.trackers import is_restart
 from keepstep.integrations.trainers.entry import has_script_restored, is_in_job
 from keepstep.integrations.trainers.fallback import CheckpointFallback
 from keepstep.protocol.rank_config import read_environment
 from keepstep.protocol.report import ProtectionLevel, ProtectionReport
-from keepstep.run.stages.caller import StageCaller, has_record, hash_value, leave_record
+from keepstep.run.stages.caller import StageCaller, hash_value
 from keepstep.run.step_down import step_down
 
 if TYPE_CHECKING:

@@ -1,12 +1,10 @@
 """Recognizes a stage after a restart.
 
-Its key comes from this process: its command, its stack and the script's loops. Records are small
-files in which a job's trainings leave facts for its later starts, and for a retry.
+Its key comes from this process: its command, its stack and the script's loops.
 """
 
 from __future__ import annotations
 
-import contextlib
 import json
 import os
 import re
@@ -29,14 +27,11 @@ from keepstep.common.user_code import find_calls
 from keepstep.older_data import stage_keys
 from keepstep.protocol.rank_config import (
     LAUNCH_VARIABLE,
-    RECORDS_VARIABLE,
     TORCHRUN_VARIABLE,
-    RankConfig,
 )
 from keepstep.run.stages import shell_script
 from keepstep.state.arrays import isinstance_by_name
 from keepstep.state.saved_stages import StageKey
-from keepstep.system.nfs import revalidate
 
 NAME_VARIABLE = "KEEPSTEP_STAGE"
 # Variables that shells or launch tools set on their own.
@@ -216,33 +211,6 @@ def _read_environ(pid: int | str) -> set[str]:
 
 def hash_value(value: object) -> str:
     return blake2b(ascii(value).encode(), digest_size=8).hexdigest()
-
-
-CONCURRENT = "concurrent"  # a rank has run several trainings at the same time
-
-
-def find_record(config: RankConfig, name: str, job: str | None = None) -> Path:
-    """Return the path of a record of this job, or of the ``job`` from which it has started."""
-    own_job = os.environ.get("KEEPSTEP_JOB_ID", "")
-    root = os.environ.get(RECORDS_VARIABLE) or os.environ.get("KEEPSTEP_CHECKPOINT_DIR")
-    folder = f"{root or config.shm}/.stages-{own_job}"
-    return Path(folder.replace(own_job, job) if job and own_job else folder, name)
-
-
-def has_record(config: RankConfig, name: str, job: str | None = None) -> bool:
-    return os.path.exists(revalidate(find_record(config, name, job)))
-
-
-def leave_record(config: RankConfig, name: str) -> None:
-    path = find_record(config, name)
-    with contextlib.suppress(OSError):  # full storage must not end a training
-        path.parent.mkdir(parents=True, exist_ok=True)
-        path.touch()
-
-
-def remove_record(config: RankConfig, name: str) -> None:
-    with contextlib.suppress(OSError):
-        find_record(config, name).unlink()
 
 
 def name_finished_record(key: StageKey) -> str:

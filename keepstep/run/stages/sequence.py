@@ -13,19 +13,12 @@ from dataclasses import asdict, dataclass, field, replace
 from typing import Any, NamedTuple
 
 from keepstep.common.protection_reports import FOLLOWS_STEP_DOWN
+from keepstep.common.records import CONCURRENT, has_record, leave_record, remove_record
 from keepstep.protocol.node_files import NodeFiles
 from keepstep.protocol.rank_config import RankConfig, RestoreConfig
 from keepstep.protocol.reasons import EventReason
 from keepstep.protocol.report import Source
-from keepstep.run.stages.caller import (
-    CONCURRENT,
-    NAME_VARIABLE,
-    StageCaller,
-    has_record,
-    leave_record,
-    name_finished_record,
-    remove_record,
-)
+from keepstep.run.stages.caller import NAME_VARIABLE, StageCaller, name_finished_record
 from keepstep.run.stages.handover import (
     StageHandover,
     StageOutcome,

@@ -8,8 +8,8 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from keepstep.common.records import has_record, leave_record
 from keepstep.protocol.rank_config import RankPosition, read_environment
-from keepstep.run.stages.caller import has_record, leave_record
 from keepstep.snapshot.writing.writer import SnapshotWriter
 from keepstep.state.model_files import copy_atomically
 from orchestrator.storage.files import JobFileReader

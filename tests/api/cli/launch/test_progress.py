@@ -8,8 +8,8 @@ import pytest
 
 from api.cli.launch import progress
 from api.cli.launch.progress import LaunchProgress
+from keepstep.common.records import find_record
 from keepstep.protocol.rank_config import RECORDS_VARIABLE
-from keepstep.run.stages.caller import find_record
 
 pytestmark = pytest.mark.usefixtures("project")
 
