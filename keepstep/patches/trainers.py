@@ -15,7 +15,7 @@ FIT_LOOP = LibraryPatch(
     {
         "Trainer": """save_checkpoint strategy.setup validate_loop.run test_loop.run
             predict_loop.run _run_sanity_check _signal_connector.register_signal_handlers
-            _checkpoint_connector.resume_start""",
+            _checkpoint_connector.resume_start _logger_connector.log_metrics""",
         "fit_loop": """run setup_data on_run_start on_advance_start on_advance_end on_run_end
             on_iteration_done epoch_progress max_batches restarting _load_combined_loader_states
             _restart_stage""",

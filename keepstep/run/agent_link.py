@@ -16,9 +16,9 @@ import sys
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Set
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from keepstep.common.stopwatch import COMMUNICATION, PROGRESS, STOPWATCH
 from keepstep.frameworks.base import DeviceQueue, FrameworkAdapter, LateValue
@@ -38,8 +38,16 @@ if TYPE_CHECKING:
 PERSISTENT_REPORTS = 3  # consecutive reports with a non-finite metric
 LONGEST_FLOAT = -sys.float_info.min  # the float with the longest text
 SALVAGE_S = 0.1  # how long a failed script's last metrics may delay its exit
+MAX_SHOWN_LOGS = 50  # of a step, on the status page. The history takes all
 
 MetricValues = Mapping[str, float | LateValue]
+
+
+class _PendingStep(NamedTuple):
+    step: int
+    at: float  # Unix time
+    values: MetricValues
+    logged_names: Set[str]
 
 
 class MetricPublisher:
@@ -60,7 +68,7 @@ class MetricPublisher:
         self._status_page = status_page
         self._history = history
         self._device_queue = queue
-        self._pending: deque[tuple[int, float, MetricValues]] = deque()  # step, Unix time, values
+        self._pending: deque[_PendingStep] = deque()
         # Any thread may announce a phase, such as an evaluation, which also publishes metrics.
         self._lock = threading.RLock()
         # Metric -> first non-finite step of this generation.
@@ -69,34 +77,39 @@ class MetricPublisher:
         self._nonfinite_steps: tuple[int, ...] = ()
         self.nonfinite_since = 0
 
-    def publish(self, step: int, values: Mapping[str, Any]) -> None:
+    def publish(self, step: int, values: Mapping[str, Any], logs: Mapping[str, Any]) -> None:
         """Publish the metrics of a step, now or once they arrive.
 
-        Raises ValueError for a value that is not a number, or for too many.
+        ``logs`` are the numbers that a trainer has logged. They only add curves, so they are never
+        too many, and their NaN is left out: under fp16, a healthy gradient's norm overflows.
+
+        Raises ValueError for a value that is not a number, or for too many ``values``.
         """
+        logged_names = logs.keys() - values.keys()
+        numbers = {**values, **logs, **values}  # ``values`` come first, and win
         # Without an accelerator that runs behind the host, all values are ready now. No step is
         # ever pending, so other threads have nothing to publish, and we need no lock.
         if self._device_queue is None:
             at = unix_time()
             floats = {
                 name: value if type(value) is float else _to_float(name, value)
-                for name, value in values.items()
+                for name, value in numbers.items()
             }
-            self._write(step, at, floats)
+            self._write(step, at, floats, logged_names)
             return
         # ``read_later`` starts to copy a value from the device, and returns None for any other.
         metrics = {
             name: self._device_queue.read_later(value) or _to_float(name, value)
-            for name, value in values.items()
+            for name, value in numbers.items()
         }
         with self._lock:
-            self._pending.append((step, unix_time(), metrics))
+            self._pending.append(_PendingStep(step, unix_time(), metrics, logged_names))
             self.publish_arrived()
         # Wait for values that may not fit, so that the error comes from the call that caused it.
-        if self._pending and self._may_overflow_page(step, metrics):
+        if self._pending and self._may_overflow_page(step, values):
             self.settle()
 
-    def _may_overflow_page(self, step: int, metrics: MetricValues) -> bool:
+    def _may_overflow_page(self, step: int, metrics: Mapping[str, Any]) -> bool:
         """Return whether the status page is too small for the worst values that could arrive."""
         longest_values = dict.fromkeys(metrics, LONGEST_FLOAT)
         all_nonfinite = self._first_nonfinite | dict.fromkeys(metrics, step)
@@ -106,8 +119,8 @@ class MetricPublisher:
         """Wait for the values of all steps, and publish them."""
         with self._lock:
             # Once the newest has arrived, the others usually have too.
-            for _, _, metrics in reversed(self._pending):
-                for value in _iter_pending_values(metrics):
+            for pending in reversed(self._pending):
+                for value in _iter_pending_values(pending.values):
                     value.wait()
             self.publish_arrived()
 
@@ -127,19 +140,34 @@ class MetricPublisher:
         """Publish the steps whose values have all arrived. It never waits for the device."""
         with self._lock:
             while self._pending:
-                step, at, metrics = self._pending[0]
+                step, at, metrics, logged_names = self._pending[0]
                 if any(_iter_pending_values(metrics)):
                     break
                 self._pending.popleft()
-                self._write(step, at, {name: float(value) for name, value in metrics.items()})
+                floats = {name: float(value) for name, value in metrics.items()}
+                self._write(step, at, floats, logged_names)
 
-    def _write(self, step: int, at: float, metrics: dict[str, float]) -> None:
+    def _write(
+        self, step: int, at: float, metrics: dict[str, float], logged_names: Set[str]
+    ) -> None:
         """Add a step's values to the history, track NaN and infinity, and update the page."""
+        logs = {}
+        if logged_names:
+            logs = {name: metrics.pop(name) for name in list(metrics) if name in logged_names}
+            logs = {name: value for name, value in logs.items() if math.isfinite(value)}
         if self._history:
-            self._history.append(step, at, metrics)
+            self._history.append(step, at, metrics | logs)
         # A step without metrics leaves the page and the series of non-finite reports as they are.
-        if not metrics:
-            return
+        if metrics:
+            self._track_nonfinite(step, metrics)
+        if logs:
+            # The last ones, because a step's validation comes after its other logs.
+            shown = metrics | dict(list(logs.items())[-MAX_SHOWN_LOGS:])
+            metrics = shown if metrics_fit(shown, self._first_nonfinite) else metrics
+        if metrics:
+            self._status_page.metrics(metrics, self._first_nonfinite, self.nonfinite_since)
+
+    def _track_nonfinite(self, step: int, metrics: dict[str, float]) -> None:
         nonfinite_names = [name for name, value in metrics.items() if not math.isfinite(value)]
         for name in nonfinite_names:
             self._first_nonfinite.setdefault(name, step)
@@ -150,7 +178,6 @@ class MetricPublisher:
             self._nonfinite_steps[0] if len(self._nonfinite_steps) >= PERSISTENT_REPORTS else 0
         )
         self._nonfinite_steps = self._nonfinite_steps[:PERSISTENT_REPORTS]
-        self._status_page.metrics(metrics, self._first_nonfinite, self.nonfinite_since)
 
 
 def _iter_pending_values(metrics: MetricValues) -> Iterator[LateValue]:
@@ -200,6 +227,7 @@ class AgentLink:
         self.trial_facts: TrialFactsLogger | None = None
         self.device_queue: DeviceQueue | None = None
         self.current_phase = RankPhase.START
+        self.trainer_logs: Mapping[str, Any] = {}  # of the step that is reported next
         self._phases_s = 0.0  # time in announced phases since the last step
         self._reported_restore = bool(self.earlier_status and self.earlier_status.restored_at)
         self._warned: set[tuple[EventReason, str]] = set()
@@ -271,8 +299,9 @@ class AgentLink:
             return
         if self.current_phase is not RankPhase.STEP:
             self.set_phase(RankPhase.STEP)
-        if self.metrics and metrics is not None:
-            self.metrics.publish(job_steps, metrics)
+        if self.metrics and (metrics is not None or self.trainer_logs):
+            self.metrics.publish(job_steps, metrics or {}, self.trainer_logs)
+            self.trainer_logs = {}
         elif self.metrics and self.device_queue:
             # This step has no metrics, but those of earlier steps may have come from the device.
             self.metrics.publish_arrived()

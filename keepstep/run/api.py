@@ -249,6 +249,10 @@ class Run:
         """Print ``text`` and add it to the job's events, once for each ``key``."""
         self._agent.warn(reason, key, text)
 
+    def add_trainer_logs(self, numbers: Mapping[str, Any]) -> None:
+        """Add the numbers that a trainer has logged to the curves, with the next ``step``."""
+        self._agent.trainer_logs = numbers
+
     def restore_trainer(
         self, trainer: TrainerOptions, /, *, elastic: Any = False, **parts: Any
     ) -> None:

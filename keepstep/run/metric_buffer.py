@@ -34,7 +34,7 @@ VALUES_AT = HEADER.size + MAX_NAMES * NAME.size
 WARNINGS = {
     "names": (
         f"The metric history holds {MAX_NAMES} names of up to {MAX_NAME_BYTES} bytes, "
-        "so it leaves out some metrics. Pass fewer or shorter names to run.step"
+        "so it leaves out some metrics. Use fewer or shorter names"
     ),
     "full": (
         "Storage does not accept metrics as fast as they arrive, so their history has a gap. "

@@ -6,10 +6,10 @@ import pytest
 
 from keepstep.protocol.node_files import NodeFiles
 from keepstep.protocol.status_page import StatusPage
-from keepstep.run.metric_buffer import HEADER, NAME, VALUE, VALUES_AT
 from keepstep.snapshot.slots import list_snapshots
 from tests.accelerators.devices import PROGRAMS
 from tests.accelerators.waits import check_download, check_steps_do_not_wait, train_in_background
+from tests.keepstep.local_runs import metric_history
 from tests.keepstep.restored import read_snapshot
 from tests.keepstep.warm import WarmLauncher
 
@@ -20,14 +20,6 @@ KILLED = -9
 
 def run_late_metrics(simulated: WarmLauncher, shm: Path, case: str, code: int, every: int = 100) -> dict[str, str]:
     return simulated.run(shm, 1, f"{PROGRAMS}/late_metrics.py {case}", [code], KEEPSTEP_SNAPSHOT_EVERY=str(every))[0]
-
-
-def metric_history(simulated: WarmLauncher, shm: Path) -> list[tuple[float, str, float, float]]:
-    """Return (step, name, value, time) of all values in the last run's buffer."""
-    data = NodeFiles(shm).metrics(simulated.generation).read_bytes()
-    names = [name.decode() for (name,) in NAME.iter_unpack(data[HEADER.size : VALUES_AT])]
-    rows = VALUE.iter_unpack(data[VALUES_AT : VALUES_AT + HEADER.unpack_from(data)[2] * VALUE.size])
-    return [(step, names[int(name)], value, at) for step, at, name, value in rows]
 
 
 @pytest.mark.exhaustive
@@ -95,7 +87,12 @@ def test_all_kinds_of_metrics_keep_their_step_and_time(simulated: WarmLauncher, 
     between = float(run_late_metrics(simulated, shm, "kinds", 0)["between="])
     second = {"graph": 9, "half": 0.25, "whole": 2**40 + 1, "flag": 1, "partial": 7, "host": 5, "rate": 0.5}
     expected = [*((2, name, value, True) for name, value in second.items()), (3, "rate", 0.25, False), (4, "side", 8, False)]
-    assert [(*row, at <= between) for *row, at in metric_history(simulated, shm)] == expected
+    assert [(*row, at <= between) for *row, at in metric_history(shm, simulated.generation)] == expected
+
+
+def test_the_logs_of_a_trainer_arrive_without_a_wait(simulated: WarmLauncher, shm: Path) -> None:
+    run_late_metrics(simulated, shm, "logs", 0)
+    assert [name for _, name, _, _ in metric_history(shm, simulated.generation)] == ["loss", *(f"class_{i}" for i in range(400))]
 
 
 @pytest.mark.exhaustive
@@ -120,7 +117,7 @@ def test_the_metric_history_has_no_gap_however_the_script_ends(
     simulated: WarmLauncher, shm: Path, case: str, code: int, every: int
 ) -> None:
     run_late_metrics(simulated, shm, case, code, every)
-    found = [(step, value) for step, _, value, _ in metric_history(simulated, shm)]
+    found = [(step, value) for step, _, value, _ in metric_history(shm, simulated.generation)]
     assert found == [(step, step) for step in range(1, 6)]
 
 

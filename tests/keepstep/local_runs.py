@@ -5,10 +5,12 @@ from pathlib import Path
 from typing import Any
 
 from keepstep.frameworks.base import PlainAdapter
+from keepstep.protocol.node_files import NodeFiles
 from keepstep.protocol.notes import read_notes
 from keepstep.protocol.rank_config import read_environment
 from keepstep.protocol.status_page import StatusPage
 from keepstep.run.api import Run
+from keepstep.run.metric_buffer import HEADER, NAME, VALUE, VALUES_AT
 from keepstep.snapshot.slots import SectionKind, iter_headers, list_snapshots
 from workers.checkpoint.catalog import stage_checkpoint
 from workers.checkpoint.writer import commit_checkpoint, write_share
@@ -67,3 +69,11 @@ def read_verifications(shm: Path, ranks: int) -> list[str]:
 def assert_verified(shm: Path, ranks: int) -> None:
     found = read_verifications(shm, ranks)
     assert all(text.startswith("exact: ") for text in found), found
+
+
+def metric_history(shm: Path, generation: int = 0) -> list[tuple[float, str, float, float]]:
+    """Return (step, name, value, time) of all values in a generation's buffer."""
+    data = NodeFiles(shm).metrics(generation).read_bytes()
+    names = [name.decode() for (name,) in NAME.iter_unpack(data[HEADER.size : VALUES_AT])]
+    rows = VALUE.iter_unpack(data[VALUES_AT : VALUES_AT + HEADER.unpack_from(data)[2] * VALUE.size])
+    return [(step, names[int(name)], value, at) for step, at, name, value in rows]

@@ -218,8 +218,16 @@ class SnapshotFit(TrainerStage):
         self._configured_schedulers = list(trainer.lr_scheduler_configs)
 
     def _run_fit_loop(self, run: Callable[[], None]) -> None:
-        with self.data.count_worker_starts():
+        with self.data.count_worker_starts(), ExitStack() as wrappers:
+            # Callbacks such as LearningRateMonitor go to the loggers directly. Without a logger,
+            # the values of ``self.log`` get only as far as the connector.
+            for logger in self.trainer.loggers or [self.trainer._logger_connector]:
+                wrappers.enter_context(FIT_LOOP.wrap(logger, log_metrics=self._log))
             run()
+
+    def _log(self, log: Callable[..., Any], /, metrics: Any, *args: Any, **options: Any) -> Any:
+        self.note_logs(metrics)
+        return log(metrics, *args, **options)
 
     def _find_parts(self) -> dict[str, Any]:
         """Return the trainer's objects that a snapshot saves, by the names of their parts."""

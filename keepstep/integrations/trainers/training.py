@@ -8,11 +8,9 @@ hook at that point, so the callbacks wrap methods of their own trainer.
 
 from __future__ import annotations
 
-import math
 import sys
 from collections.abc import Callable, Mapping
 from functools import partial
-from itertools import islice
 from numbers import Real
 from types import SimpleNamespace
 from typing import Any, Protocol
@@ -41,9 +39,6 @@ from keepstep.run.start import current_or_start
 from keepstep.run.training import TrainerOptions, Training
 from keepstep.state.tree import StateError
 
-# Limits for the scores of a validation, so that they fit on the status page.
-MAX_SCORES = 20
-MAX_NAME_BYTES = 64
 _SYNC_BATCH_NORM = SizeObstacle(
     "SyncBatchNorm needs the batches of all ranks at once", "Use ordinary batch norm"
 )
@@ -170,7 +165,7 @@ class TrainerStage:
         self._warn_unsaved = partial(run.warn, EventReason.STATE_NOT_SAVED)
         self.data = DataPosition(self._warn_unsaved, run.device, partial(run.phase, "restore"))
         self.losses: list[torch.Tensor] = []
-        self._scores: dict[str, float] = {}  # from the validation after this update
+        self._logs: dict[str, Any] = {}  # the numbers logged since the last step
         self.has_uncounted_update = False
         # The model's DDP wrapper, or a stand-in for it.
         self._ddp: Any = SimpleNamespace(require_forward_param_sync=True)
@@ -232,6 +227,7 @@ class TrainerStage:
         self.run.restore_trainer(
             self._options, elastic=elastic, trainer=progress, data_position=self.data, **parts
         )
+        self._logs = {}  # they are from before the first step, or from hooks that were repeated
         training = self.run.training
         assert training is not None
         if training.is_elastic and shrinking.global_batch:
@@ -281,10 +277,9 @@ class TrainerStage:
         # drift apart, and delay the snapshot. So set the flag during the step.
         self._syncs_buffers = self._ddp.require_forward_param_sync
         self._ddp.require_forward_param_sync = True
-        metrics: dict[str, Any] = dict(islice(self._scores.items(), MAX_SCORES))
-        self._scores = {}
-        if self.losses:
-            metrics["loss"] = sum(self.losses) / len(self.losses)
+        self.run.add_trainer_logs(self._logs)
+        self._logs = {}
+        metrics = {"loss": sum(self.losses) / len(self.losses)} if self.losses else {}
         self.run.step(**metrics)
         if self.run.should_stop:
             self.run.save_last_step()
@@ -293,33 +288,20 @@ class TrainerStage:
         self.has_uncounted_update = False
         self.losses = []
 
-    def validate(self, method: Callable[..., Any], /, *args: Any, **options: Any) -> Any:
-        """Call a method that returns scores by name, or a list of those.
+    def note_logs(self, logs: Mapping[str, Any]) -> None:
+        """Add the numbers among ``logs`` to the curves, at the step that is counted next."""
+        for name, value in logs.items():
+            is_scalar = torch.is_tensor(value) and value.numel() == 1 and not value.is_complex()
+            if is_scalar or isinstance(value, Real):
+                self._logs[str(name)] = value
 
-        The finite ones become metrics of this step.
-        """
+    def validate(self, method: Callable[..., Any], /, *args: Any, **options: Any) -> Any:
+        """Call a method that returns scores by name, or a list of those, and note them as logs."""
         result = self.in_phase("eval", method, *args, **options)
         for scores in result if isinstance(result, list) else [result]:
             if self.has_uncounted_update and isinstance(scores, Mapping):
-                self._scores |= {
-                    name: float(value)
-                    for name, value in scores.items()
-                    if self._is_metric(name, value)
-                }
+                self.note_logs(scores)
         return result
-
-    def _is_metric(self, name: str, value: Any) -> bool:
-        """Whether ``run.step`` can take this score as a metric.
-
-        A score must not have the name of a part, or ``run.step`` could treat it as state.
-        """
-        is_number = isinstance(value, Real) or (torch.is_tensor(value) and value.numel() == 1)
-        return (
-            is_number
-            and math.isfinite(value)
-            and name not in self.run.parts
-            and len(name.encode()) <= MAX_NAME_BYTES
-        )
 
     def in_phase(
         self, phase: str, method: Callable[..., Any], /, *args: Any, **options: Any

@@ -249,6 +249,7 @@ class _TransformersStage(TrainerStage):
                 trainer.callback_handler,
                 on_epoch_begin=self._track_from_first_epoch,
                 on_substep_end=_show_progress,
+                on_log=self._log,
             )
         )
 
@@ -276,6 +277,20 @@ class _TransformersStage(TrainerStage):
             return self.validate(evaluate, *args, **options)
         self._validates_first = False
         return self.validate_first(self.validate, evaluate, *args, **options)
+
+    def _log(
+        self,
+        notify: Callable[..., Any],
+        args: Any,
+        state: Any,
+        control: Any,
+        logs: Any,
+        **options: Any,
+    ) -> Any:
+        """Wrap ``on_log``. Read the logs afterward, because callbacks may add to them."""
+        control = notify(args, state, control, logs, **options)
+        self.note_logs(logs)
+        return control
 
     def _track_from_first_epoch(
         self, begin: Callable[..., Any], /, *args: Any, **options: Any

@@ -54,6 +54,14 @@ def kinds():
     assert status_page.read().metrics == {}
 
 
+def logs():
+    run.step()
+    waits = simulated_device.counts["syncs"]
+    run.add_trainer_logs({"grad_norm": loss / 0} | {f"class_{i}": loss for i in range(400)})
+    run.step(loss=loss)
+    assert simulated_device.counts["syncs"] == waits
+
+
 def errors():
     for bad in (torch.ones(2, device=run.device), torch.ones((), dtype=torch.complex64, device=run.device), "1"):
         with pytest.raises(ValueError, match="metric 'bad' is a"):

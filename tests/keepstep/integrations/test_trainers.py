@@ -10,7 +10,7 @@ from keepstep.protocol.notes import read_notes
 from keepstep.protocol.status_page import StatusPage
 from keepstep.snapshot.slots import pinned_steps
 from tests.keepstep.frameworks.exact_resume import step_lines
-from tests.keepstep.local_runs import store_checkpoint
+from tests.keepstep.local_runs import metric_history, store_checkpoint
 from tests.keepstep.warm import WarmLauncher
 from workers.checkpoint.catalog import stage_checkpoint
 
@@ -85,6 +85,31 @@ def test_a_trainer_resumes_exactly_within_an_epoch_at_its_end_and_after_the_last
     script: Script, library: str, options: str, ranks: int, kills: list[int]
 ) -> None:
     script.assert_exact(f"{library} {options}", ranks, kills)
+
+
+def read_curves(script: Script) -> list[tuple[float, str, float]]:
+    """Return (step, name, value) of the last run, without the speeds of its evaluations."""
+    history = metric_history(script.shm, script.launcher.generation)
+    return [(step, name, value) for step, name, value, _ in history if not name.endswith(("_runtime", "_per_second", "_time"))]
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize(
+    ("args", "names"),
+    [
+        ("transformers", {"loss", "grad_norm", "learning_rate", "epoch", "eval_loss"}),
+        ("lightning curves rate_monitor", {"loss", "train_loss", "lr-AdamW", "lr-AdamW-1", "lr-AdamW-2", "epoch", "val_loss"}),
+        ("lightning curves no_logger", {"loss", "train_loss", "val_loss"}),
+    ],
+)
+def test_each_logged_number_becomes_a_curve_that_a_restart_continues(script: Script, args: str, names: set[str]) -> None:
+    script.run(args)
+    undisturbed = read_curves(script)
+    script.run(f"{args} kill:6", code=-9)
+    before_kill = read_curves(script)
+    script.run(args, resume_from=6)
+    assert {name for _, name, _ in undisturbed} == names
+    assert before_kill + read_curves(script) == undisturbed
 
 
 @pytest.mark.exhaustive

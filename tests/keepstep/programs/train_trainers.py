@@ -43,12 +43,13 @@ if "background" in options:
 def step_and_fail(run, step=keepstep.run.api.Run.step, **values):
     np.testing.assert_allclose(float(values["loss"]), np.mean(losses), rtol=1e-5)
     losses.clear()
+    logged = " ".join(run._agent.trainer_logs)
     step(run, **values)
     if "background" in options:
         assert run._snapshots.background.async_copy
         if f"kill:{run.job_steps}" in options:
             run._snapshots.wait_for_copy()
-    print(f"\nstep={run.job_steps} {float(values['loss'])} {' '.join(values)}", flush=True)
+    print(f"\nstep={run.job_steps} {float(values['loss'])} {logged}", flush=True)
     if f"kill:{run.job_steps}" in options:
         torch.distributed.barrier()
         os.kill(os.getpid(), signal.SIGKILL)
@@ -176,11 +177,14 @@ def with_lightning():
         val_check_interval=3 if "max_steps" in options else None,
         plugins=[L.plugins.MixedPrecision("16-mixed", "cpu", scaler)] if scaler else [],
         default_root_dir=os.environ["OUT"],
-        logger=L.loggers.CSVLogger(os.environ["OUT"]),
+        logger="no_logger" not in options and L.loggers.CSVLogger(os.environ["OUT"]),
+        log_every_n_steps=3 if "curves" in options else 50,
         callbacks=[keepstep.lightning.KeepStep(**PARTS), best, early, *[finder] * ("finder" in options)],
     )
     if "no_line" in options:
         del trainer.callbacks[0]
+    if "rate_monitor" in options:
+        trainer.callbacks.append(L.callbacks.LearningRateMonitor())
     trainer.callbacks.append(diary := LightningDiary())
     generator = torch.Generator().manual_seed(5) if "generator" in options else None
     loading = {"batch_size": 4, "num_workers": WORKERS, "generator": generator}

@@ -24,7 +24,7 @@ from keepstep.protocol.status_page import StatusPage
 from keepstep.run.api import NOTHING_SAVED, Run
 from keepstep.snapshot.slots import list_snapshots
 from keepstep.state.tree import StateError
-from tests.keepstep.local_runs import newest_step, plain_run, resumed_run
+from tests.keepstep.local_runs import metric_history, newest_step, plain_run, resumed_run
 from workers.checkpoint.catalog import list_checkpoints
 from workers.checkpoint.writer import commit_checkpoint, write_share
 
@@ -125,6 +125,24 @@ def test_metrics_that_are_not_finite_are_counted_on_the_status_page(shm: Path) -
         seen.append(status_page.read().nonfinite_since)
     assert seen == [0, 0, 0, 0, 0, 0, 4, 0]
     assert status_page.read().nonfinite == {"loss": 2}
+
+
+def test_an_overflow_in_the_logs_of_a_trainer_is_no_sign_of_divergence(shm: Path) -> None:
+    run = plain_run(shm)
+    for _ in range(5):
+        run.add_trainer_logs({"grad_norm": math.inf, "learning_rate": 0.5})
+        run.step(loss=1.0)
+    status = StatusPage.open(shm / "board-0").read()
+    assert (status.nonfinite, status.nonfinite_since) == ({}, 0)
+    assert status.metrics == {"loss": 1.0, "learning_rate": 0.5}
+
+
+def test_logs_that_overflow_the_status_page_still_become_curves(shm: Path) -> None:
+    run = plain_run(shm)
+    logs = {f"{number:0200}": 0.5 for number in range(100)}
+    run.add_trainer_logs(logs | {"loss": 7.0})
+    run.step(loss=1.0)
+    assert {name: value for _, name, value, _ in metric_history(shm)} == logs | {"loss": 1.0}
 
 
 @pytest.mark.slow
