@@ -1,9 +1,9 @@
 """The adapter for PyTorch: it joins the process group and decides which state all ranks share.
 
 Ranks share the parameters that DistributedDataParallel or DeepSpeed replicates, and the state of
-optimizers that have only such parameters. All other state belongs to its rank: buffers (batch norm
-statistics differ between ranks until the next forward pass), modules outside DDP, schedulers, data
-and random generators. A script that runs alone gets a group of one, so that DDP works there too.
+known optimizers that have only such parameters. All other state belongs to its rank: buffers (batch
+norm statistics differ until the next forward pass), modules outside DDP, schedulers, data and
+random generators. A script that runs alone gets a group of one, so that DDP works there too.
 
 The "parts" are the objects that the script has passed to ``run.restore``, by name. An "engine" is
 DeepSpeed's. A "flat" module has parameters that FullyShardedDataParallel or ZeRO 3 has flattened
@@ -43,6 +43,11 @@ from keepstep.frameworks.pytorch.process_groups import (
     lift_timeouts,
     watch_collectives,
 )
+from keepstep.frameworks.pytorch.state.base_weights import (
+    BaseWeights,
+    check_base_weights,
+    list_base_weights,
+)
 from keepstep.frameworks.pytorch.state.completeness import check_optimizer_state, is_optimizer
 from keepstep.frameworks.pytorch.state.deepspeed import (
     DeepSpeedState,
@@ -50,6 +55,7 @@ from keepstep.frameworks.pytorch.state.deepspeed import (
     is_replicated,
     is_saved_by,
 )
+from keepstep.frameworks.pytorch.state.extra_state import permit_own_pickles
 from keepstep.frameworks.pytorch.state.fsdp import (
     FlatModule,
     is_flattened,
@@ -73,7 +79,11 @@ from keepstep.frameworks.pytorch.state.modules import (
     optimizer_structure,
     weight_names,
 )
-from keepstep.frameworks.pytorch.state.optimizers import TorchHyperparameters, load_optimizer
+from keepstep.frameworks.pytorch.state.optimizers import (
+    TorchHyperparameters,
+    is_replicating,
+    load_optimizer,
+)
 from keepstep.frameworks.pytorch.state.placement import (
     DevicePlacement,
     record_placement,
@@ -169,6 +179,7 @@ class TorchAdapter(FrameworkAdapter):
         # ``begin`` sets these.
         self._engines: dict[str, DeepSpeedState] = {}
         self._flat_modules: dict[str, FlatModule] = {}
+        self._base_weights: dict[str, BaseWeights] = {}
         self._engine_optimizer_names: set[str] = set()  # a DeepSpeed engine saves these parts
         self._unchecked_optimizer_names: set[str] = set()  # no snapshot has had their state yet
         self._is_local_sgd = False
@@ -228,6 +239,13 @@ class TorchAdapter(FrameworkAdapter):
         # shards.
         reshard_models()
         self._find_wrappers(parts)
+        self._base_weights = {
+            name: BaseWeights(unwrap_module(part))
+            for name, part in parts.items()
+            if isinstance(part, torch.nn.Module)
+            and name not in self._flat_modules
+            and list_base_weights(part)
+        }
         self._unchecked_optimizer_names = {name for name in parts if is_optimizer(parts[name])}
         # With local SGD, the ranks' replicas differ on purpose.
         self._is_local_sgd = not self._is_only_rank and any(
@@ -326,6 +344,7 @@ class TorchAdapter(FrameworkAdapter):
             lead=self._modules_with_broadcast_buffers,
             requires_grad=self._requires_grad.state(),
             lora=self._lora_descriptions,
+            base_weights={name: base.fingerprints for name, base in self._base_weights.items()},
         )
         rank_state.on_device = {} if self.device.type == "cpu" else placements
         # With local SGD, even the "shared" state differs, so each rank must save its own copy.
@@ -372,7 +391,8 @@ class TorchAdapter(FrameworkAdapter):
             return False
         if self._is_only_rank:
             return True
-        return {id(parameter) for parameter in list_parameters(part)} <= self._shared_parameter_ids
+        parameter_ids = set(map(id, list_parameters(part)))
+        return parameter_ids <= self._shared_parameter_ids and is_replicating(part)
 
     def _capture_part(self, name: str, part: Any) -> tuple[Any, DevicePlacement]:
         """Return the state of a part, and which of its tensors are on the device.
@@ -396,6 +416,8 @@ class TorchAdapter(FrameworkAdapter):
         else:
             state = module_state(unwrap_module(module))
             weight_keys = self._weight_names.get(name, frozenset())
+        if name in self._base_weights:
+            state = self._base_weights[name].leave_out(state)
         # Entries other than weights, such as extra state, may hold any tree. Make them savable.
         extras = {
             key: tensor_to_node(value) if isinstance(value, DTensor) else pack_sequences(value)
@@ -450,11 +472,13 @@ class TorchAdapter(FrameworkAdapter):
         """
         restored = dict(parts)
         for name, part in self._without_engines_optimizers(parts).items():
+            kept = self._keep_base_weights(name, part, shared, rank_local)
             try:
                 placement = rank_local.on_device.get(name, {})
                 if isinstance(part, torch.nn.Module):
-                    state = shared.get(name, {}) | rank_local.parts.get(name, {})
-                    self._load_module(name, part, state, placement)
+                    state = kept | shared.get(name, {}) | rank_local.parts.get(name, {})
+                    with permit_own_pickles(state):
+                        self._load_module(name, part, state, placement)
                 else:
                     state = shared[name] if name in shared else rank_local.parts[name]
                     restored[name] = restore_torch_part(
@@ -482,6 +506,21 @@ class TorchAdapter(FrameworkAdapter):
         set_random_state(rank_local.random)
         set_torch_random_state(self.device, rank_local.random)
         return restored
+
+    def _keep_base_weights(
+        self, name: str, part: Any, shared: dict[str, Any], rank_local: RankLocalState
+    ) -> dict[str, Any]:
+        """Return the live weights that the saved state has left out, for ``load_state_dict``.
+
+        Raises StateError if they are not those of the saved training.
+        """
+        state, fingerprints = {}, {}
+        if name in self._base_weights:
+            state = module_state(unwrap_module(part))
+            saved = shared.get(name, {}) | rank_local.parts.get(name, {})
+            fingerprints = self._base_weights[name].find_missing(state, saved)
+        check_base_weights(name, fingerprints, rank_local.base_weights.get(name, {}))
+        return {key: state[key].detach() for key in fingerprints}
 
     def _load_module(
         self, name: str, module: torch.nn.Module, state: dict[str, Any], placement: DevicePlacement

@@ -19,6 +19,7 @@ from typing import Any
 import torch
 from torch.nn.parameter import is_lazy
 
+from keepstep.frameworks.pytorch.state.extra_state import is_extra_state
 from keepstep.frameworks.pytorch.state.placement import DevicePlacement, restore_placement
 from keepstep.frameworks.pytorch.state.sharded import fit_module, read_into
 from keepstep.frameworks.pytorch.wrappers import unwrap_module
@@ -233,9 +234,12 @@ class RequiresGradTracker:
 
 
 def module_structure(state: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the shape of each entry of a ``state_dict``. That of a lazy weight is None."""
+    """Return the shape of each entry of a ``state_dict``.
+
+    That of a lazy weight is None. So is that of extra state, which loads at any size.
+    """
     return {
-        key: None if is_lazy(value) else tuple(getattr(value, "shape", ()))
+        key: None if is_lazy(value) or is_extra_state(key) else tuple(getattr(value, "shape", ()))
         for key, value in state.items()
     }
 

@@ -10,6 +10,7 @@ scheduler keeps its saved settings, and we only report those that the script has
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping
+from contextlib import nullcontext
 from dataclasses import replace
 from typing import Any
 
@@ -37,6 +38,24 @@ from keepstep.state.hyperparameters import (
 from keepstep.state.in_place import format_path, write_in_place
 from keepstep.state.saved_arrays import ReadBatch, SavedArray, load_tree
 
+# The optimizers of these libraries, and their wrappers, make the same update on each rank.
+REPLICATING_LIBRARIES = (
+    *("torch.", "torchao.", "bitsandbytes.", "timm.", "transformers."),
+    *("accelerate.", "lightning.", "lightning_fabric.", "pytorch_lightning."),
+)
+
+
+def is_replicating(optimizer: Optimizer) -> bool:
+    """Return whether we know that equal gradients give it the same state on all ranks.
+
+    Any other one may divide its state among the ranks, as the reference Muon does. So each rank
+    saves its own, and a resize works if those turn out to be equal.
+    """
+    steps = [vars(kind)["step"] for kind in type(optimizer).__mro__ if "step" in vars(kind)]
+    wrapped = [value for value in vars(optimizer).values() if isinstance(value, Optimizer)]
+    is_known = all(str(step.__module__).startswith(REPLICATING_LIBRARIES) for step in steps)
+    return is_known and all(map(is_replicating, wrapped))
+
 
 def load_optimizer(
     optimizer: torch.optim.Optimizer, state: dict[str, Any], replaced: Collection[str] = ()
@@ -60,18 +79,32 @@ def load_optimizer(
         for saved, live in zip(state["param_groups"], optimizer.param_groups, strict=False)
     ]
     groups += state["param_groups"][len(groups) :]  # torch reports it if there are too many
-    optimizer.load_state_dict(state | {"state": param_states, "param_groups": groups})
+    # Without this, torch casts the tensors to their parameter's type, and warns of that.
+    with getattr(torch.optim, "preserve_state_dtype_on_load", nullcontext)():
+        optimizer.load_state_dict(state | {"state": param_states, "param_groups": groups})
+    _undo_casts(optimizer, dict(zip(param_ids, params, strict=True)), param_states)
 
-    # torch has cast the tensors to their parameter's type, which may lose bits. Undo that.
-    for param_id, param in zip(param_ids, params, strict=True):
-        for key, saved in param_states.get(param_id, {}).items():
-            loaded = optimizer.state[param].get(key)
-            if (
-                isinstance(saved, torch.Tensor)
-                and isinstance(loaded, torch.Tensor)
-                and loaded.dtype != saved.dtype
-            ):
-                optimizer.state[param][key] = saved.to(loaded.device)
+
+def _undo_casts(optimizer: Optimizer, params: dict[Any, torch.Tensor], saved_states: Any) -> None:
+    """Put back the saved tensors that loading has cast, as torch does before 2.16.
+
+    An optimizer may also keep 16 bits on purpose, and export 32. Its ``state_dict`` shows that.
+    """
+    cast = [
+        (param_id, key, saved)
+        for param_id, param in params.items()
+        for key, saved in saved_states.get(param_id, {}).items()
+        if _has_other_dtype(optimizer.state[param].get(key), saved)
+    ]
+    exported = optimizer.state_dict()["state"] if cast else {}
+    for param_id, key, saved in cast:
+        if _has_other_dtype(exported.get(param_id, {}).get(key), saved):
+            live = optimizer.state[params[param_id]]
+            live[key] = saved.to(live[key].device)
+
+
+def _has_other_dtype(value: Any, saved: Any) -> bool:
+    return torch.is_tensor(value) and torch.is_tensor(saved) and value.dtype != saved.dtype
 
 
 def _read_parameter_states(
