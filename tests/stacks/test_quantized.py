@@ -33,7 +33,7 @@ def save_base(folder: Path, factor: float = 1.0) -> None:
 @pytest.fixture(scope="module")
 def launcher(tmp_path_factory: pytest.TempPathFactory) -> Iterator[WarmLauncher]:
     """It is offline, because bitsandbytes would try to download a kernel."""
-    with closing(WarmLauncher(tmp_path_factory.mktemp("quantized"), "chosen_trainer.py", HF_HUB_OFFLINE="1")) as made:
+    with closing(WarmLauncher(tmp_path_factory.mktemp("quantized"), str(PROGRAM), HF_HUB_OFFLINE="1")) as made:
         yield made
 
 
@@ -83,3 +83,13 @@ def test_a_checkpoint_has_the_adapter_but_no_quantized_weight(
 
     torch.testing.assert_close(*(load_file(folder / "adapter_model.safetensors") for folder in folders), rtol=0, atol=0)
     assert not [key for key in checkpoint.read() if "_proj." in key and "lora" not in key]
+
+
+def test_an_export_of_the_whole_model_names_what_it_lacks(
+    launcher: WarmLauncher, shm: Path, tmp_path: Path, variables: dict[str, str]
+) -> None:
+    launcher.run(shm, 1, f"{PROGRAM} loop nf4", [0], **variables)
+    checkpoint = keepstep.load(store_checkpoint(shm, tmp_path / "storage", STEPS, 1).removeprefix("file://"))
+
+    with pytest.warns(match="PEFT model"), pytest.warns(match="7 quantized weights of model were not saved"):
+        checkpoint.export(tmp_path / "model.safetensors")

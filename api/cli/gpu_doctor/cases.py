@@ -86,6 +86,13 @@ FURTHER_CASES = (
     replace(
         _TRAINER, name="LoRA", command="llama.py --lora", libraries=(*_TRAINER.libraries, "peft")
     ),
+    replace(
+        _TRAINER,
+        name="QLoRA",
+        command="llama.py --lora --quantize",
+        libraries=(*_TRAINER.libraries, "peft", "bitsandbytes"),
+    ),
+    Case("FP8", "gpt.py --fp8", libraries=("transformer_engine for FP8",)),
     Case(
         "JAX", "with_jax.py", framework="jax", libraries=("jax",), gpu_libraries=("jax for GPUs",)
     ),

@@ -153,6 +153,12 @@ class Checkpoint:
             # Each rank saves the adapter's name and config with its rank-local state. Take those of
             # rank 0.
             tree = extract_lora_adapter(tree, self._stage_by_rank[0].rank_local.lora.get(part))
+        elif base_weights := self._stage_by_rank[0].rank_local.base_weights.get(part):
+            text = (
+                f"{len(base_weights)} quantized weights of {part} were not saved, such as "
+                f"{next(iter(base_weights))}. Take them from the base model"
+            )
+            warnings.warn(text, CheckpointWarning, stacklevel=1)
         export_tree(tree, self._files.read, target, format)
         return target
 

@@ -75,7 +75,11 @@ def test_the_short_form_passes_on_a_cpu_in_an_environment_without_keepstep(tmp_p
 def test_every_case_passes_on_a_cpu_unless_it_lacks_a_library() -> None:
     with running_doctor("", "cluster.json", "--full", "--cpu", "--state-gb", "0.01") as command:
         checks = {check["name"]: check for check in json.load(command.stdout)["items"]}
-        assert {name: check["detail"] for name, check in checks.items() if check["status"] != "pass"} == {"LoRA": "not installed: peft"}
+        assert {name: check["detail"] for name, check in checks.items() if check["status"] != "pass"} == {
+            "LoRA": "not installed: peft",
+            "QLoRA": "not installed: peft, bitsandbytes",
+            "FP8": "not installed: transformer_engine for FP8",
+        }
         assert (checks["size"]["figures"], command.wait()) == ({"bytes": 10**7}, 0)
 
 

@@ -6,7 +6,6 @@ ARGS: "loop" or "trainer", a kind of quantization, and optionally "evaluates" an
 import hashlib
 import os
 import signal
-import sys
 
 import torch
 from peft import LoraConfig, get_peft_model, prepare_model_for_kbit_training
@@ -20,7 +19,8 @@ QUANTIZATIONS = {
     "fp4": {"load_in_4bit": True},
     "int8": {"load_in_8bit": True},
 }
-style, quantization, *options = sys.argv[1:]
+style, quantization, *options = os.environ["ARGS"].split()
+os.chdir(os.environ["CWD"])
 
 
 def report(step):

@@ -2,6 +2,7 @@
 
 import argparse
 import os
+from contextlib import nullcontext
 from typing import Any
 
 import doctor_plan
@@ -22,6 +23,7 @@ parser.add_argument("--batch", type=int, default=4)
 parser.add_argument("--dtype", default="bfloat16" if HAS_BFLOAT16 else "float16")
 parser.add_argument("--wrap", choices=["ddp", "fsdp", "offload", "none"], default="ddp")
 parser.add_argument("--compile", metavar="MODE")
+parser.add_argument("--fp8", action="store_true", help="use Transformer Engine for the head")
 parser.add_argument("--deterministic", action="store_true")
 parser.add_argument("--side-stream", action="store_true", help="decay weights on another stream")
 
@@ -43,6 +45,19 @@ class Block(nn.Module):
         return hidden + self.feed_forward(hidden)
 
 
+def import_engine() -> Any:
+    import transformer_engine.common.recipe
+    import transformer_engine.pytorch
+
+    return transformer_engine
+
+
+def use_fp8() -> Any:
+    """Return a context with delayed scaling, the recipe whose scales are state."""
+    engine = import_engine()
+    return engine.pytorch.autocast(recipe=engine.common.recipe.DelayedScaling())
+
+
 def build_model(options: argparse.Namespace, device: torch.device) -> Any:
     """With FSDP, shard each block at once, so that the model need not fit on one GPU."""
     width = options.width
@@ -58,7 +73,8 @@ def build_model(options: argparse.Namespace, device: torch.device) -> Any:
 
     blocks = [shard(on_device(Block, width)) for _ in range(options.layers)]
     embedding = on_device(nn.Embedding, BYTE_VALUES, width)
-    head = on_device(nn.LayerNorm, width), on_device(nn.Linear, width, BYTE_VALUES)
+    linear = import_engine().pytorch.Linear if options.fp8 else nn.Linear
+    head = on_device(nn.LayerNorm, width), on_device(linear, width, BYTE_VALUES)
     model = shard(nn.Sequential(embedding, *blocks, *head))
     return nn.parallel.DistributedDataParallel(model) if options.wrap == "ddp" else model
 
@@ -94,7 +110,8 @@ class Training:
         starts = torch.randint(last_start, (self.options.batch, 1), generator=self.order)
         rows = self._text[starts + torch.arange(CONTEXT + 1)].long().to(self.device)
         with torch.autocast(self.device.type, getattr(torch, self.options.dtype), enabled=HAS_GPU):
-            logits = self._forward(rows[:, :-1])
+            with use_fp8() if self.options.fp8 else nullcontext():
+                logits = self._forward(rows[:, :-1])
             loss = nn.functional.cross_entropy(logits.flatten(0, 1), rows[:, 1:].flatten())
         self.scaler.scale(loss).backward()
         self.scaler.step(self.optimizer)

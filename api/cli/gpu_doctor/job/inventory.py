@@ -12,7 +12,8 @@ from importlib.metadata import PackageNotFoundError, packages_distributions, ver
 from importlib.util import find_spec
 from typing import Any
 
-LIBRARIES = ("lightning", "transformers", "accelerate", "peft", "jax", "triton")
+LIBRARIES = ("lightning", "transformers", "accelerate", "peft", "bitsandbytes", "jax", "triton")
+FP8_CAPABILITY = (8, 9)  # Ada
 IN_USE_BYTES = 2 << 30  # more than the driver and this process take
 
 
@@ -58,6 +59,9 @@ def describe_python() -> dict[str, Any]:
         gpus = [describe_gpu(device_module, i) for i in range(device_module.device_count())]
     except RuntimeError as error:
         return inventory | {"error": str(error).strip().partition("\n")[0]}
+    if gpus and torch.version.cuda and torch.cuda.get_device_capability() >= FP8_CAPABILITY:
+        with suppress(PackageNotFoundError):
+            versions["transformer_engine for FP8"] = version("transformer_engine")
     return inventory | {"gpus": gpus}
 
 

@@ -1,6 +1,8 @@
 """Trains a Llama with the Trainer, and knows nothing of KeepStep. Without a GPU, it is tiny."""
 
 import argparse
+import os
+import tempfile
 from typing import Any
 
 import doctor_plan
@@ -12,6 +14,7 @@ WIDTH, LAYERS, CONTEXT = (512, 4, 512) if HAS_GPU else (32, 1, 8)
 
 parser = argparse.ArgumentParser(description=__doc__)
 parser.add_argument("--lora", action="store_true")
+parser.add_argument("--quantize", action="store_true", help="load the base model in 4 bits")
 parser.add_argument("--pretrained", metavar="FOLDER")
 parser.add_argument("--output", default="out", metavar="FOLDER")
 parser.add_argument("--save-steps", type=int, help="resume from the Trainer's own checkpoints")
@@ -25,6 +28,17 @@ class StepReporter(transformers.TrainerCallback):  # type: ignore[misc]
         doctor_plan.finish_step(state.global_step, peak_bytes)
 
 
+def quantize(model: Any) -> Any:
+    """Return the model in 4 bits. transformers quantizes only while it loads."""
+    config = transformers.BitsAndBytesConfig(
+        load_in_4bit=True, bnb_4bit_quant_type="nf4", bnb_4bit_use_double_quant=True
+    )
+    device = int(os.environ.get("LOCAL_RANK", 0)) if HAS_GPU else "cpu"
+    with tempfile.TemporaryDirectory() as folder:
+        model.save_pretrained(folder)
+        return model.from_pretrained(folder, quantization_config=config, device_map={"": device})
+
+
 def build_model(options: argparse.Namespace) -> Any:
     models = transformers.AutoModelForCausalLM
     if options.pretrained:
@@ -33,6 +47,8 @@ def build_model(options: argparse.Namespace) -> Any:
         sizes = {"hidden_size": WIDTH, "intermediate_size": 3 * WIDTH, "num_hidden_layers": LAYERS}
         config = transformers.LlamaConfig(vocab_size=256, num_attention_heads=4, **sizes)
         model = models.from_config(config)
+    if options.quantize:
+        model = quantize(model)
     if not options.lora:
         return model
     import peft
