@@ -127,6 +127,7 @@ class LoaderPosition(ABC):
         # No step has finished in the middle of a pass so far, as with validation data.
         self.only_whole_passes = True
         self.began_at_end = False  # the first pass had no batch left
+        self.before_fetch: list[Callable[[], None]] = []  # each is called only once
         self._pid = os.getpid()
         self._training_thread = threading.get_ident()
         self._fetching_thread: int | None = None  # if it is not the training thread
@@ -144,6 +145,10 @@ class LoaderPosition(ABC):
     def is_endless(self) -> bool:
         """Return whether the script reads the loader in a loop that does not end with an epoch."""
         return False
+
+    def is_pass_open(self) -> bool:
+        """Return whether the first pass after a restart would be the rest of the current one."""
+        return not (self.is_between_epochs() or self.is_endless())
 
     @property
     def is_threaded(self) -> bool:
@@ -177,6 +182,8 @@ class LoaderPosition(ABC):
 
     def begin_fetch(self) -> None:
         """Note whether the caller is another thread. Call it before the loader moves."""
+        while self.before_fetch:
+            self.before_fetch.pop()()
         if threading.get_ident() != self._training_thread:
             self._fetching_thread = threading.get_ident()
 

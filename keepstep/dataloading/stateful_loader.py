@@ -64,6 +64,11 @@ class StatefulPosition(LoaderPosition):
             used_in_epoch = at_last_used.batches_in_epoch
         return used_in_epoch in (0, len(loader))
 
+    def is_pass_open(self) -> bool:
+        # After its last batch, a pass stays open until the loop has asked for another.
+        has_ended = self.handed_out == self._last_pass_end and not self.may_lag
+        return not (self.only_whole_passes or has_ended)
+
     def has_common_epoch_ends(self, world_size: int) -> bool:
         loader = self._loader()
         is_split_evenly = isinstance_by_name(loader.sampler, "torch.utils.data.DistributedSampler")

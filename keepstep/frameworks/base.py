@@ -50,6 +50,8 @@ class FrameworkAdapter(ABC):
     store: KeyValueStore | None = None
     queue: DeviceQueue | None = None  # set it if the host runs ahead of its device
     can_reapply = False  # it implements ``reapply``
+    to_node: NodeConverter = staticmethod(identity)  # for the arrays of a subclass's framework
+    from_node: NodeConverter = staticmethod(identity)
 
     # -- the group of ranks
 
@@ -111,6 +113,9 @@ class FrameworkAdapter(ABC):
     def random_state(self) -> dict[str, Any]:
         """Return the states of the global generators, as ``capture`` has them."""
         return get_random_state()
+
+    def set_random_state(self, state: dict[str, Any]) -> None:
+        set_random_state(state)
 
     def settings(self, parts: dict[str, Any]) -> PartHyperparameters:
         """Return settings such as the learning rate, as the script made them.
@@ -286,9 +291,6 @@ AllReduce = Callable[[Any], PreparedAllReduce]  # puts a float32 vector on this 
 
 class PlainAdapter(FrameworkAdapter):
     """The adapter for code without a known framework. ``device`` and ``strategy`` are None."""
-
-    to_node: NodeConverter = staticmethod(identity)  # for the arrays of a subclass's framework
-    from_node: NodeConverter = staticmethod(identity)
 
     @classmethod
     def join(cls, config: RankConfig) -> PlainAdapter:

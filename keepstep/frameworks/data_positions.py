@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import AbstractContextManager
 from functools import partial
 from typing import Any
@@ -82,6 +82,25 @@ class DataPositions:
 
     def ignore_epoch_ends(self) -> None:
         self.epoch_ends.is_ignored = True
+
+    def list_open_passes(self) -> list[str]:
+        """Return the names of the loaders whose current pass a restart would continue."""
+        return [name for name, position in self._positions.items() if position.is_pass_open()]
+
+    def list_holders(self) -> set[str]:
+        """Return the names of the parts that are a loader, or hold one."""
+        return {each for name, _ in self._loaders for each in (name, name.rpartition(".")[0])}
+
+    def read_epoch(self) -> int | None:
+        """Return the epoch of the first ``Batches``, or None if there is none."""
+        epochs = (each.epoch for _, each in self._loaders if isinstance_by_name(each, BATCHES))
+        return next(epochs, None)
+
+    def call_before_fetch(self, names: Collection[str], function: Callable[[], None]) -> None:
+        """Call the function once, before the first of these loaders moves."""
+        pending = [function]
+        for name in self._positions.keys() & names:
+            self._positions[name].before_fetch = pending
 
     def step_finished(self) -> None:
         """Call it after the parts' own ``step_finished``, which may move a position."""

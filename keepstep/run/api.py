@@ -15,7 +15,7 @@ import os
 import sys
 import threading
 import time
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import AbstractContextManager
 from enum import Enum, auto
 from functools import partial
@@ -163,7 +163,9 @@ class Run:
         """
         training = self.training
         may_stop_now = not training or (
-            training.is_at_safe_point and not training.stage.must_repeat_step
+            training.is_at_safe_point
+            and not training.stage.must_repeat_step
+            and not training.epochs.is_inside_pass  # the next step will end the script
         )
         return self._stop.tell_script(may_stop_now)
 
@@ -199,6 +201,29 @@ class Run:
         source = self.config.restore.source if saved and self.config.restore else Source.NONE
         return SimpleNamespace(step=self.steps, source=str(source), **self.parts)
 
+    def epochs(self, count: int) -> Iterator[int]:
+        """Yield the epochs that are left until this stage has ``count``, numbered from 0.
+
+        Loop over your data inside. A restart continues inside its epoch, and the code before the
+        epoch's first batch takes effect only once. If the job is stopped, the loop ends. Inside an
+        epoch, ``step`` then raises SystemExit. Raises StateError before ``restore``.
+        """
+        if self.training is None:
+            raise StateError("run.epochs: call run.restore first, with your model and your data")
+        training = self.training
+        epochs = training.epochs
+        if epochs.number is None and training.settings.is_other_job and not training.has_stepped:
+            epochs.count_from_data()
+        epochs.number = epochs.number or 0
+        while epochs.number < count and not self.should_stop:
+            epochs.begin()
+            yield epochs.number
+            epochs.end()
+            # A last snapshot counts this epoch as finished, so it needs the state at its end.
+            training.modes.record()
+            if self._snapshots:
+                self._snapshots.record_random_state()
+
     def step(self, **values: Any) -> None:
         """Mark a step as finished.
 
@@ -231,6 +256,9 @@ class Run:
             self._pause()
         if plan.stops:
             self._stop.state = StopState.DUE
+            # Leaving only the inner loop would let the script validate half an epoch.
+            if training.epochs.is_inside_pass and self._stop.tell_script(may_stop_now=True):
+                raise SystemExit(0)
         training.step_began_at = time.perf_counter()
 
     def phase(self, name: str) -> AbstractContextManager[None]:

@@ -38,10 +38,7 @@ RESTARTED_LOOP = (
     "{remedy}"
 )
 COUNT_STEPS = "Use `while run.steps < N:`, or start the range at `run.steps`"
-COUNT_EPOCHS = (
-    "Use `while data.epoch < N:` with keepstep.data.Batches. "
-    "With another loader, start the range at `run.steps // steps_per_epoch`"
-)
+COUNT_EPOCHS = "Use `for epoch in run.epochs(N):`, and pass your data to run.restore"
 MISCOUNTED_LOOP = (
     "run.step: the loop at {place} counts epochs, but starts at a number of steps. "
     f"After a restart, it would end too early. {COUNT_EPOCHS}"
@@ -68,11 +65,14 @@ def check_loops(training: Training, agent: AgentLink, generation: int) -> None:
     epoch_ends.includes_endless = len(loops) != 1
     # The innermost loop comes first. If snapshots can wait past the end of an epoch, a restart
     # cannot skip the work in the outer loops.
-    for loop in loops[:1] if epoch_ends.can_delay() else loops:
+    counts_epochs = training.epochs.number is not None
+    can_delay = epoch_ends.can_delay() or (counts_epochs and training.epochs.is_inside_pass)
+    for loop in loops[:1] if can_delay else loops:
         if loop.work:
             text = WORK_AFTER_STEP.format(place=loop.work)
             agent.warn(EventReason.WORK_SKIPPED, f"{loop.work} {generation}", text)
-    if not (training.steps and loops):  # the remaining warnings are about a resumed training
+    # The remaining warnings are about a resumed training that counts by itself.
+    if counts_epochs or not (training.steps and loops):
         return
     outer = loops[-1]
     if outer.is_fixed:

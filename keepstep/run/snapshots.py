@@ -220,11 +220,14 @@ class Snapshotter:
                 interval.every = every
                 self._undecided_step = None
 
+    def record_random_state(self) -> None:
+        """Note it for a later snapshot of this step. The script may draw for its next training."""
+        self._random_after_step = self._framework.random_state()
+
     def carry_out(self, plan: StepPlan) -> None:
         """Take the planned snapshot. Raises StateError, unless training may go on without any."""
         self._owed = plan.owed
-        # Before a later snapshot of this step, the script may draw numbers for its next training.
-        self._random_after_step = self._framework.random_state()
+        self.record_random_state()
         if not plan.save:
             return
         is_last = plan.stops or plan.save is Save.LAST_SNAPSHOT

@@ -21,12 +21,14 @@ from keepstep.frameworks.data_positions import PREFETCHING, DataPositions
 from keepstep.protocol.reasons import EventReason
 from keepstep.protocol.report import ProtectionReport, RankPhase
 from keepstep.run.agent_link import AgentLink
+from keepstep.run.epochs import EpochCounter, SmallState
 from keepstep.run.stages.caller import StageCaller
 from keepstep.run.stages.restore import FIXED_SHARDS, KEEPS_SIZE, find_indivisible_part
 from keepstep.run.stages.sequence import Stage
 from keepstep.state.arrays import host_bytes
 from keepstep.state.in_place import OriginalArrays, iter_leaves
 from keepstep.state.model_files import SOURCES, FolderRelocation, current_folders
+from keepstep.state.modes import ModuleModes
 from keepstep.state.parts import is_new_state, refill_container
 from keepstep.state.saved_stages import SOURCE_FOLDERS, RankLocalState, SavedStage
 from keepstep.state.tree import SCALARS
@@ -118,7 +120,12 @@ class Training:
         self._original_arrays = OriginalArrays(parts)
         # The parts that are plain lists or dicts, and that the script has never replaced.
         self._in_place_containers: dict[str, Any] = {}
+        self.modes = ModuleModes(parts)
         self.parts = self._load(parts, saved, agent.position.rank, steps_were_read)
+        self.modes.load(self.attach("modes", self.modes.state) or {})
+        small = SmallState(adapter, self.parts, self._in_place_containers, self.modes)
+        self.epochs = EpochCounter(adapter, self.data, small)
+        self.epochs.load(self.attach("epochs", self.epochs.state) or {})
         self._structure = adapter.structure(self.parts)
         self.window = WindowWatch(adapter, self.parts, warn_unsaved)
         self._follow_parts()
@@ -222,6 +229,8 @@ class Training:
             self._replace_parts(new_parts)
         for listener in self._listeners:
             listener.step_finished()
+        self.modes.record()
+        self.epochs.step_finished()
         self.weights.step_finished()
         self.window.step_finished()
 
@@ -257,6 +266,7 @@ class Training:
         if any(hasattr(part, "load_state_dict") for part in replaced.values()):
             self._adapter.begin(self.parts)
             self.settings.follow(self.parts)
+            self.modes.follow(self.parts)
             self._follow_parts()
 
     def shares_objects_with(self, parts: dict[str, Any]) -> bool:

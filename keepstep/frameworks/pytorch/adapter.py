@@ -503,8 +503,7 @@ class TorchAdapter(FrameworkAdapter):
             restore_window(parts, rank_local.window)
         self._requires_grad.apply(rank_local.requires_grad)
         # This comes last, because restoring a loader draws random numbers.
-        set_random_state(rank_local.random)
-        set_torch_random_state(self.device, rank_local.random)
+        self.set_random_state(rank_local.random)
         return restored
 
     def _keep_base_weights(
@@ -690,6 +689,10 @@ class TorchAdapter(FrameworkAdapter):
 
     def random_state(self) -> dict[str, Any]:
         return get_random_state() | get_torch_random_state(self.device)
+
+    def set_random_state(self, state: dict[str, Any]) -> None:
+        set_random_state(state)
+        set_torch_random_state(self.device, state)
 
 
 def _broadcasts_buffers(part: Any) -> bool:

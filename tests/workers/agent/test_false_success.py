@@ -84,7 +84,7 @@ for epoch in range({start}, 2):
 
 def test_epochs_that_start_at_the_step_are_refused_at_once(jobs: Jobs) -> None:
     assert jobs.run(EPOCH_LOOP.format(start="run.steps", die_at=None)) is Outcome.FAILED
-    assert "while data.epoch < N" in jobs.group.ending.message
+    assert "run.epochs(N)" in jobs.group.ending.message
 
 
 def test_a_resume_without_a_step_after_a_kill_is_incomplete(jobs: Jobs) -> None:

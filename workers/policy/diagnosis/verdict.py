@@ -257,8 +257,8 @@ def judge_idle_resume(
     elif first.restored is not None and first.restored < best_step:
         evidence = (
             f"the script resumed at step {first.restored} and ended without another, although it "
-            f"had reached step {best_step} before. Its loop must go on from `run.steps`, or from "
-            "`data.epoch` if it counts epochs"
+            f"had reached step {best_step} before. Its loop must go on from `run.steps`, or use "
+            "`run.epochs` if it counts epochs"
         )
     else:
         return None

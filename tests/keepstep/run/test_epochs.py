@@ -1,0 +1,186 @@
+"""``run.epochs``: a loop over epochs ends as an undisturbed one does, wherever it was interrupted."""
+
+import random
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+import torch
+from torch import nn
+from torch.utils.data import DataLoader
+from torchdata.stateful_dataloader import StatefulDataLoader
+
+from keepstep.data import Batches, prefetch
+from keepstep.run.api import Run
+from keepstep.state.tree import StateError
+from tests.keepstep.frameworks.torch_runs import torch_run
+from tests.keepstep.local_runs import newest_step, note_texts, plain_run, resumed_run
+
+pytestmark = pytest.mark.usefixtures("named_stage")
+STEPS_PER_EPOCH = 4
+ROWS = torch.arange(24.0).view(8, 3).sin()
+
+
+class Killed(Exception):
+    pass
+
+
+class Stream(torch.utils.data.IterableDataset[torch.Tensor]):
+    def __iter__(self) -> Any:
+        yield from ROWS
+
+
+def prepared_loader() -> Any:
+    from accelerate.data_loader import prepare_data_loader
+
+    return prepare_data_loader(DataLoader(ROWS, 2, shuffle=True), num_processes=1, process_index=0)  # type: ignore[arg-type]
+
+
+LOADERS: dict[str, Callable[[], Any]] = {
+    "batches": lambda: Batches(ROWS, 2),
+    "stateful": lambda: StatefulDataLoader(ROWS, 2, shuffle=True),
+    "stream": lambda: StatefulDataLoader(Stream(), 2),
+    "accelerate": prepared_loader,
+}
+
+
+def train(run: Run, loader: str = "batches", epochs: int = 3, dies_after: int = 0, read: Callable[[Any], Iterable[Any]] = iter) -> str:
+    """Train with every kind of work at the top of an epoch and after it. Return the weights, and what the epochs saw."""
+    torch.manual_seed(0)
+    random.seed(0)
+    model = nn.Sequential(nn.Linear(3, 4), nn.BatchNorm1d(4), nn.Dropout(), nn.Linear(4, 1))
+    optimizer = torch.optim.SGD(model.parameters(), 0.01, momentum=0.9)
+    decay = torch.optim.lr_scheduler.StepLR(optimizer, 1, 0.5)
+    data, generator, first_hidden = LOADERS[loader](), np.random.default_rng(0), torch.ones(1)
+    state: dict[str, Any] = {"total": 0.0, "begun": 0, "seen": []}
+    run.restore(model=model, optimizer=optimizer, decay=decay, data=data, generator=generator, state=state)
+    for epoch in run.epochs(epochs):
+        model.train()
+        optimizer.param_groups[0]["momentum"] *= 0.9
+        if epoch:
+            decay.step()
+        scale = torch.rand(()).item() + random.random() + generator.random()
+        state.update(total=0.0, begun=state["begun"] + 1, hidden=first_hidden)
+        for batch in read(data):
+            optimizer.zero_grad()
+            loss = (model(batch) * scale + state["hidden"] * generator.random()).square().mean()
+            loss.backward()
+            optimizer.step()
+            state.update(total=state["total"] + loss.item(), hidden=state["hidden"] / 2)
+            if run.steps % STEPS_PER_EPOCH == 1:
+                model[2].eval()
+            run.step()
+            if run.steps == dies_after:
+                raise Killed
+        state["seen"].append((epoch, state["begun"], state["total"], torch.rand(()).item()))
+    return repr([[weight.tolist() for weight in model.state_dict().values()], state["seen"]])
+
+
+@pytest.fixture
+def other_shm(shm: Path) -> Path:
+    (folder := shm / "undisturbed").mkdir()
+    return folder
+
+
+def interrupt(shm: Path, **options: Any) -> Run:
+    """Return the run that resumes a killed ``train``."""
+    with suppress(Killed):
+        train(torch_run(shm), **options)
+    return torch_run(shm, newest_step(shm))
+
+
+@pytest.mark.parametrize("dies_after", [2, 6, 8, 9])
+@pytest.mark.parametrize("loader", ["batches", "stateful", "stream", pytest.param("accelerate", marks=pytest.mark.exhaustive)])
+def test_a_resumed_loop_ends_like_an_undisturbed_one(shm: Path, other_shm: Path, loader: str, dies_after: int) -> None:
+    assert train(interrupt(shm, loader=loader, dies_after=dies_after), loader) == train(torch_run(other_shm), loader)
+    assert not note_texts(shm, "StateChanged") + note_texts(shm, "WorkSkipped") + note_texts(shm, "LoopStartsOver")
+
+
+def test_the_restored_state_returns_before_a_prefetch_thread_reads(shm: Path, other_shm: Path) -> None:
+    assert train(interrupt(shm, dies_after=6, read=prefetch), read=prefetch) == train(torch_run(other_shm))
+
+
+def test_a_second_failure_in_the_same_epoch_changes_nothing(shm: Path, other_shm: Path) -> None:
+    with pytest.raises(Killed):
+        train(interrupt(shm, dies_after=5), dies_after=7)
+    assert train(torch_run(shm, 7)) == train(torch_run(other_shm))
+
+
+def test_more_epochs_continue_a_finished_training_exactly(shm: Path, other_shm: Path) -> None:
+    train(run := torch_run(shm), epochs=2)
+    run.finish()
+    assert train(torch_run(shm, 2 * STEPS_PER_EPOCH)) == train(torch_run(other_shm))
+
+
+def test_an_epoch_of_one_step_needs_no_data(shm: Path) -> None:
+    def list_epochs(run: Run, dies_after: int) -> list[int]:
+        run.restore(epochs=(epochs := list[int]()))
+        for epoch in run.epochs(4):
+            epochs.append(epoch)
+            run.step()
+            if run.steps == dies_after:
+                break
+        return epochs
+
+    list_epochs(plain_run(shm), dies_after=2)
+    assert list_epochs(resumed_run(shm, 2), dies_after=0) == [0, 1, 2, 3]
+
+
+def test_an_inner_loop_without_a_position_is_refused(shm: Path) -> None:
+    (run := plain_run(shm)).restore(weights=np.zeros(1))
+    with pytest.raises(StateError, match="sees no position"):
+        for _epoch in run.epochs(2):
+            for _batch in range(3):
+                run.step()
+
+
+def test_a_stop_inside_an_epoch_saves_the_step_and_skips_the_validation(shm: Path) -> None:
+    (run := plain_run(shm)).restore(data=(data := Batches(8, 2)))
+    with pytest.raises(SystemExit) as ending:
+        for _epoch in run.epochs(2):
+            for _batch in data:
+                run.step()
+                run._stop.request()
+                assert not run.should_stop
+            pytest.fail("the validation has seen half an epoch")
+    assert (ending.value.code, run.steps, newest_step(shm)) == (0, 2, 2)
+
+
+def test_a_stop_between_epochs_ends_the_loop(shm: Path) -> None:
+    (run := plain_run(shm)).restore(weights=np.zeros(1))
+    for _epoch in run.epochs(5):
+        run.step()
+        run._stop.request()
+    assert run.steps == 1
+
+
+def test_a_retry_may_change_its_loop_to_run_epochs(shm: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("KEEPSTEP_CHECKPOINT_DIR", str(shm / "first"))
+    (run := plain_run(shm)).restore(data=(data := Batches(8, 2)))
+    for _batch in zip(range(STEPS_PER_EPOCH + 1), data.forever(), strict=False):
+        run.step()
+    monkeypatch.setenv("KEEPSTEP_CHECKPOINT_DIR", str(shm / "retry"))
+    (run := resumed_run(shm, STEPS_PER_EPOCH + 1)).restore(data=Batches(8, 2))
+    assert next(run.epochs(3)) == 1
+
+
+def test_a_restore_brings_back_only_the_modes_that_training_has_changed(shm: Path) -> None:
+    (run := torch_run(shm)).restore(model=(model := nn.Sequential(nn.Dropout(), nn.Dropout(), nn.Dropout())))
+    model[0].eval()
+    run.step()
+    model = nn.Sequential(nn.Dropout(), nn.Dropout().eval(), nn.Dropout())
+    torch_run(shm, 1).restore(model=model)
+    assert [layer.training for layer in model] == [False, False, True]
+
+
+def test_the_last_snapshot_ignores_the_mode_of_a_test_after_training(shm: Path) -> None:
+    (run := torch_run(shm)).restore(model=(model := nn.Dropout()), data=(data := Batches(4, 2)))
+    for _batch in data:
+        run.step()
+    model.eval()
+    run.finish()
+    torch_run(shm, 2).restore(model=(model := nn.Dropout()), data=Batches(4, 2))
+    assert model.training
