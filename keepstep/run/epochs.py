@@ -51,7 +51,7 @@ NO_COUNT = (
 class SmallState:
     """Copies and sets the small state.
 
-    ``parts`` and ``containers``, its plain parts that change in place, are the training's own dicts.
+    ``parts`` and ``containers``, the plain parts that change in place, are the training's dicts.
     """
 
     def __init__(

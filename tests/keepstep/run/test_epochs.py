@@ -131,21 +131,22 @@ def test_an_epoch_of_one_step_needs_no_data(shm: Path) -> None:
 
 def test_an_inner_loop_without_a_position_is_refused(shm: Path) -> None:
     (run := plain_run(shm)).restore(weights=np.zeros(1))
+    next(run.epochs(2))
+    run.step()
     with pytest.raises(StateError, match="sees no position"):
-        for _epoch in run.epochs(2):
-            for _batch in range(3):
-                run.step()
+        run.step()
 
 
 def test_a_stop_inside_an_epoch_saves_the_step_and_skips_the_validation(shm: Path) -> None:
     (run := plain_run(shm)).restore(data=(data := Batches(8, 2)))
+    next(run.epochs(2))
+    next(batches := iter(data))
+    run.step()
+    run._stop.request()
+    assert not run.should_stop
+    next(batches)
     with pytest.raises(SystemExit) as ending:
-        for _epoch in run.epochs(2):
-            for _batch in data:
-                run.step()
-                run._stop.request()
-                assert not run.should_stop
-            pytest.fail("the validation has seen half an epoch")
+        run.step()
     assert (ending.value.code, run.steps, newest_step(shm)) == (0, 2, 2)
 
 
