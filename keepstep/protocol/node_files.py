@@ -99,10 +99,6 @@ class NodeFiles:
         """A second status page, for a script that reports no steps itself."""
         return self.shm / f"counted-{rank}"
 
-    def learning_rates(self, rank: int) -> Path:
-        """The rates of the newest updates of a script that reports no steps itself."""
-        return self.shm / f"rates-{rank}"
-
     def trainer_checkpoint(self, generation: int) -> Path:
         """Exists once a trainer without snapshots has saved a checkpoint of its own."""
         return self.shm / f"trainer-checkpoint-{generation}"

@@ -29,6 +29,7 @@ from keepstep.system.xxh3 import Xxh3
 RANK_SLOTS = 5
 DELIVERED_SLOT = RANK_SLOTS  # an agent fills it from storage or from another node
 MAX_DETAIL = 600  # characters
+OTHER_SIZE = "The number of ranks has changed, so no step can have the same result"
 _PREFIX = struct.Struct("<IQ")
 
 

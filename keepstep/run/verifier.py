@@ -29,6 +29,7 @@ from keepstep.protocol.sanitizing import cut_text
 from keepstep.protocol.status_page import StatusPage
 from keepstep.protocol.verification import (
     MAX_DETAIL,
+    OTHER_SIZE,
     RANK_SLOTS,
     SketchFile,
     SketchHeader,
@@ -410,7 +411,7 @@ class ResumeVerifier:
         """
         sketch_has_other_size = sketch and sketch.header.world_size != self._place.world_size
         if saved_world_size is not None or sketch_has_other_size:
-            return "The number of ranks has changed, so no step can have the same result"
+            return OTHER_SIZE
         names = self._training.settings.changed_names
         if names:
             return f"Settings have changed, so no step can have the same result: {', '.join(names)}"

@@ -1,11 +1,8 @@
 """Counts the optimizer steps of a script that never calls KeepStep, on a status page of their own.
 
 One step of a script may be many updates: of several optimizers, or of one group after the other, as
-in DeepSpeed. So only the kind of update that came first counts: the "lead". The count continues the
-optimizer's own, so that a script that has loaded its own checkpoint reaches ``success.steps``.
-
-A rank also logs the learning rate of each update under that count, which names the update that a
-restart repeats. Equal rates prove little. But another rate shows that the schedule has begun again.
+in DeepSpeed. So only the kind of update that came first counts: the "lead". The count continues
+from the step that the script has loaded, so that it reaches ``success.steps``. See ``own_resume``.
 """
 
 from __future__ import annotations
@@ -14,14 +11,12 @@ import contextlib
 import math
 import os
 import statistics
-import struct
 import sys
 import time
 import weakref
 from collections import Counter, deque
 from collections.abc import Iterator
 from functools import cache
-from numbers import Real
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import torch
@@ -33,74 +28,16 @@ from torch.optim.optimizer import (
 
 from keepstep.common.protection_reports import require_protection
 from keepstep.common.training_exit import watch_training
+from keepstep.frameworks.pytorch.own_resume import UpdateWatch
 from keepstep.patches.patch import PatchMismatch
 from keepstep.patches.pytorch import STEP_COUNTING
-from keepstep.protocol.node_files import NodeFiles, open_job_file
-from keepstep.protocol.rank_config import RankConfig, read_environment
+from keepstep.protocol.node_files import NodeFiles
+from keepstep.protocol.rank_config import read_environment
 from keepstep.protocol.report import NEVER_RESTORES
 from keepstep.protocol.status_page import StatusPage, unix_time
-from keepstep.protocol.verification import StepVerdict, Verification, write_verdict
 
 if TYPE_CHECKING:
     from torch.utils.hooks import RemovableHandle
-
-
-KEPT_UPDATES = 1 << 18
-TOLERANCE = 0.01
-_ENTRY = struct.Struct("<QQd")
-
-
-class LoggedUpdate(NamedTuple):
-    """``number``: the optimizer's own count. ``step``: the job's. ``rate``: NaN if unknown."""
-
-    number: int
-    step: int
-    rate: float
-
-
-class LearningRateLog:
-    """A rank's newest updates, also from before a restart on this node. Raises OSError."""
-
-    def __init__(self, config: RankConfig) -> None:
-        assert config.shm is not None
-        self._config = config
-        path = NodeFiles(config.shm).learning_rates(config.position.rank)
-        self._file = open_job_file(path, os.O_RDWR | os.O_CREAT)
-
-    def find(self, number: int) -> LoggedUpdate | None:
-        data = os.pread(self._file, _ENTRY.size, number % KEPT_UPDATES * _ENTRY.size)
-        update = LoggedUpdate(*_ENTRY.unpack(data.ljust(_ENTRY.size, b"\0")))
-        return update if update.number == number else None
-
-    def add(self, update: LoggedUpdate) -> None:
-        with contextlib.suppress(OSError):  # with full shared memory, a restart compares nothing
-            os.pwrite(self._file, _ENTRY.pack(*update), update.number % KEPT_UPDATES * _ENTRY.size)
-
-    def check_resume(self, number: int, rate: float) -> None:
-        """Publish the verdict on the first update of an optimizer that has loaded its state."""
-        config = self._config
-        first_run = self.find(number)
-        is_comparable = first_run and not math.isnan(first_run.rate + rate)
-        if not (first_run and is_comparable and config.shm and config.verifies) or config.restore:
-            return
-        verification = Verification.UNVERIFIED
-        detail = f"Update {number} had the same learning rate as in its first run"
-        # Many scripts resume their schedule one step off.
-        neighbors = filter(None, map(self.find, (number - 1, number, number + 1)))
-        if not any(math.isclose(rate, update.rate, rel_tol=TOLERANCE) for update in neighbors):
-            verification = Verification.DIFFERS
-            detail = (
-                f"Update {number} had the learning rate {rate:.4g}, "
-                f"but {first_run.rate:.4g} before the restart"
-            )
-        verdict = StepVerdict(config.position.generation, verification, number, detail)
-        write_verdict(config.shm, config.position.rank, verdict)
-
-
-def read_rate(group: dict[str, object]) -> float:
-    """Return a parameter group's learning rate. NaN for a tensor, which may be on the GPU."""
-    rate = group.get("lr")
-    return float(rate) if isinstance(rate, Real) else math.nan
 
 
 TAKEOVER_UPDATES = 3  # another update becomes the lead if it runs this often without the lead
@@ -162,6 +99,11 @@ class _UpdateKey(NamedTuple):
     first_parameter_id: int
 
 
+def _identify_update(optimizer: Optimizer) -> _UpdateKey:
+    parameters = (parameter for group in optimizer.param_groups for parameter in group["params"])
+    return _UpdateKey(weakref.ref(optimizer), id(next(parameters, None)))
+
+
 class _StepCounter:
     """Turns optimizer updates into steps on the status page. Only those of the lead count."""
 
@@ -170,6 +112,7 @@ class _StepCounter:
         self._is_off = False
         self._has_entered = False  # the newest call was ``enter``, not ``leave``
         self._publisher: _StepPublisher | None = None  # None until the first step
+        self._watch: UpdateWatch | None = None  # None until the first update in a job
         self._lead: _UpdateKey | None = None
         self._uncounted: Counter[_UpdateKey] = Counter()  # the updates since the last step
 
@@ -179,12 +122,17 @@ class _StepCounter:
         Before the first step, check that the job may train without ``run.restore``.
         """
         self._has_entered = True
-        if self.has_checked or self._is_off or "KEEPSTEP_SHM" not in os.environ:
+        if self._is_off or (self._watch is None and "KEEPSTEP_SHM" not in os.environ):
             return
-        changes_weights = True
+        self._watch = self._watch or UpdateWatch(read_environment())
+        needs_check = not self.has_checked
         with contextlib.suppress(Exception):  # ``leave`` reports an unusual optimizer
-            changes_weights = not _has_zero_learning_rate(optimizer)
-        if changes_weights:
+            if self._lead is None:
+                self._watch.choose_again()  # the last choice may have been for a wrapper
+            if self._lead in (None, _identify_update(optimizer)):
+                self._watch.begin(optimizer)
+            needs_check = needs_check and not _has_zero_learning_rate(optimizer)
+        if needs_check:
             require_protection(NEVER_RESTORES)
             self.has_checked = True
 
@@ -209,12 +157,7 @@ class _StepCounter:
 
     def _count_update(self, optimizer: Optimizer) -> None:
         """Publish a step if this update is the first one, the lead's, or takes over as the lead."""
-        # One optimizer may update its groups one after the other. So the first parameter that it
-        # has now, together with the optimizer, identifies the kind of update.
-        first_parameter = next(
-            (parameter for group in optimizer.param_groups for parameter in group["params"]), None
-        )
-        update = _UpdateKey(weakref.ref(optimizer), id(first_parameter))
+        update = _identify_update(optimizer)
         publisher = self._publisher
         self._uncounted[update] += 1
         # No step has been published yet.
@@ -231,6 +174,7 @@ class _StepCounter:
         elif self._lead.optimizer() is None or self._uncounted[update] >= TAKEOVER_UPDATES:
             # The lead is gone or idle, so this update takes over, and its uncounted runs become
             # steps.
+            publisher.watch.choose_again()
             publisher.follow_count(_read_optimizer_step(optimizer))
             publisher.finish_step(publisher.status_page.step + self._uncounted[update], optimizer)
         else:
@@ -247,25 +191,20 @@ class _StepCounter:
         # The replay of a CUDA graph runs no hook, so we would miss its steps.
         may_use_cuda_graph = any(group.get("capturable") for group in optimizer.param_groups)
         status_page = None if may_use_cuda_graph else _claim_status_page()
-        if status_page is None:
+        if status_page is None or self._watch is None:
             self._is_off = True
             return
-        publisher = self._publisher = _StepPublisher(status_page)
+        publisher = self._publisher = _StepPublisher(status_page, self._watch)
         number = _read_optimizer_step(optimizer)
         publisher.follow_count(number)
         step = status_page.step + 1
         # If the job is a shell script, an earlier program in it may have counted steps on this
         # page. Then we cannot tell where this training began, and go on with the page's count.
-        if number and not status_page.step:
-            step = number
-            first_run = publisher.rates.find(number)
-            # An optimizer that has counted more updates than this process has loaded a checkpoint.
-            if number > updates:
-                status_page.restored(number - 1)
-                publisher.rates.check_resume(number, read_rate(optimizer.param_groups[0]))
-            # A script that builds an optimizer for each round may rightly resume with a new one.
-            elif first_run is None or first_run.step == number:
-                status_page.restored(0)
+        if not status_page.step:
+            loaded_step = self._watch.check_resume(optimizer, number, updates)
+            step = loaded_step + 1 if loaded_step else number or 1
+            if loaded_step is not None:
+                status_page.restored(loaded_step)
         publisher.finish_step(step, optimizer)
 
 
@@ -315,15 +254,15 @@ def _claim_status_page() -> StatusPage | None:
 
 
 class _StepPublisher:
-    """Publishes steps with their times, and logs their learning rates.
+    """Publishes steps with their times, and lets ``watch`` log their updates.
 
     The excess of an unusually long one counts as work between steps, such as an evaluation.
     """
 
-    def __init__(self, status_page: StatusPage) -> None:
+    def __init__(self, status_page: StatusPage, watch: UpdateWatch) -> None:
         self.status_page = status_page
         self.pid = os.getpid()
-        self.rates = LearningRateLog(read_environment())
+        self.watch = watch
         self._next_number: int | None = None  # in the lead's own count, if it has one
         earlier = status_page.read().times
         # These totals continue those of an earlier program of this rank.
@@ -339,9 +278,8 @@ class _StepPublisher:
 
     def finish_step(self, step: int, optimizer: Optimizer) -> None:
         """Add the time since the last step to the totals, and publish them with ``step``."""
+        self.watch.finish(optimizer, step, self._next_number)
         if self._next_number:
-            rate = read_rate(optimizer.param_groups[0])
-            self.rates.add(LoggedUpdate(self._next_number, step, rate))
             self._next_number += 1
         now = time.perf_counter()
         if self._last_step_time is not None:

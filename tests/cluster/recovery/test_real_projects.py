@@ -8,6 +8,7 @@ from tests.cluster.conftest import SCRIPTS, Job, Server
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 RESUME = {"resume": {"when": "state_*.pt", "args": ["--from-step", "{number}"]}}
+CHECKPOINT_BEFORE_KILL, KILLED_STEP = 40, 51
 LAUNCHER = """import os, socket, subprocess, sys, time
 with socket.create_server(("127.0.0.1", 0)) as free:
     group = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free.getsockname()[1]), "WORLD_SIZE": "2"}
@@ -31,18 +32,28 @@ def submit_with_own_launcher(server: Server, fault: str = "", **resources: int) 
 
 def test_a_rehearsal_stops_a_script_whose_schedule_begins_again(server: Server) -> None:
     job = rehearse(server, "new_schedule")
-    assert (job["state"], job["rehearsal"]["verdict"], job["protection_tested"]) == ("FAILED", "differs", False)
-    assert "had the learning rate 0.01, but 0.00" in job["message"]
+    assert (job["state"], job["rehearsal"]["verdict"]) == ("FAILED", "differs")
+    assert "lr (0.00" in job["message"]
 
 
 @pytest.mark.exhaustive
-@pytest.mark.parametrize("habit", ["warm_up_one_step_off", "frozen_at_first"])
-def test_a_correct_resume_passes_the_rehearsal_without_a_warning(server: Server, habit: str) -> None:
-    job = rehearse(server, habit)
+def test_a_correct_resume_passes_the_rehearsal_without_a_warning(server: Server) -> None:
+    job = rehearse(server, "")
     assert (job["state"], job["restarts"], job["warnings"], job["protection_tested"]) == ("SUCCEEDED", 1, [], True)
-    assert job["rehearsal"]["message"].startswith("The job resumed")
-    assert "had the same learning rate" in job["rehearsal"]["message"]
+    assert job["rehearsal"]["verdict"] == "exact"
     assert job["rehearsal"]["message"] in server.http.get(f"/api/v1/jobs/{job['id']}/logs").text
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("nodes", [1, 2])
+def test_a_script_that_resumes_by_itself_is_seen_to(server: Server, nodes: int) -> None:
+    resources = {"nodes": nodes, "processes_per_node": 2 // nodes}
+    submitted = server.submit_script("saves_itself", "killed", framework="pytorch", resources=resources)
+    job = submitted.wait()
+    (incident,) = server.http.get(f"/api/v1/jobs/{job['id']}/incidents").json()["items"]
+    assert (job["state"], job["protection"], job["warnings"]) == ("SUCCEEDED", "own_checkpoints", [])
+    assert (incident["verification"], incident["resumed_step"]) == ("exact", CHECKPOINT_BEFORE_KILL)
+    assert incident["lost_steps"] == pytest.approx(KILLED_STEP - CHECKPOINT_BEFORE_KILL, abs=3)  # its ranks do not wait for each other
 
 
 @pytest.mark.exhaustive
@@ -52,7 +63,10 @@ def test_without_steps_a_further_checkpoint_shows_the_resume(server: Server) -> 
 
 
 @pytest.mark.exhaustive
-@pytest.mark.parametrize(("fault", "cause"), [("only_weights", "optimizer began again"), ("new_folder", "Files of its first start")])
+@pytest.mark.parametrize(
+    ("fault", "cause"),
+    [("only_weights", "optimizer/step"), ("warm_up_one_step_off", "optimizer/lr"), ("new_folder", "Files of its first start")],
+)
 def test_a_rehearsal_names_the_cause(server: Server, fault: str, cause: str) -> None:
     job = rehearse(server, fault)
     assert (job["state"], job["rehearsal"]["verdict"]) == ("FAILED", "differs")

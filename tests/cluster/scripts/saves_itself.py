@@ -34,6 +34,7 @@ for step in range(done, STEPS):
     model(torch.ones(4)).square().backward()
     if fault != "unseen_steps":
         optimizer.step()
+    optimizer.zero_grad()
     time.sleep(0.05)
     if step % 20 == 19 and os.environ.get("RANK", "0") == "0":
         torch.save((model.state_dict(), optimizer.state_dict()), "draft")

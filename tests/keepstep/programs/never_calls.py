@@ -7,6 +7,7 @@ import torch
 from torch.distributed.checkpoint.state_dict import get_optimizer_state_dict
 
 style = sys.argv[1]
+torch.manual_seed(style == "other-weights")
 model = torch.nn.Linear(2, 2)
 
 
@@ -23,10 +24,10 @@ def by_group():
     optimizer.param_groups = groups
 
 
-def load(count=100.0):
+def load():
     get_optimizer_state_dict(model, optimizer)
     saved = optimizer.state_dict()
-    optimizer.load_state_dict(saved | {"state": {key: state | {"step": torch.tensor(count)} for key, state in saved["state"].items()}})
+    optimizer.load_state_dict(saved | {"state": {key: state | {"step": torch.tensor(100.0)} for key, state in saved["state"].items()}})
 
 
 other = torch.optim.Adam(model.parameters())
@@ -40,9 +41,6 @@ if style == "calls":
 for step in range(5):
     if (style, step) in (("loads", 0), ("loads-late", 3)):
         load()
-    if style in ("goes-on", "new-rate") and step == 0:
-        load(2.0)
-        optimizer.param_groups[0]["lr"] *= 2 if style == "new-rate" else 1
     if (style, step) == ("rounds", 2):
         optimizer = torch.optim.Adam(model.parameters())
         update = optimizer.step

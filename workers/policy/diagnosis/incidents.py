@@ -28,6 +28,7 @@ _SOURCES = {
     Source.MEMORY: "from memory",
     Source.PEER: "from other nodes' memory",
     Source.STORAGE: "from a checkpoint",
+    Source.NONE: "from the script's own checkpoint",
 }
 
 
@@ -145,10 +146,10 @@ def _continues_outage(group: Group, first: Incident, later: Incident) -> bool:
 
 def _find_last_step(group: Group) -> int | None:
     """Return the newest step that the failed generation has reached, or None if it is unknown."""
-    if not group.progress.reports_steps:
-        return None
     generation = group.generation.number
     steps = [rank.step for rank in group.ranks if rank.step and rank.generation == generation]
+    if not group.progress.reports_steps:
+        return max(steps, default=None) if group.progress.counted_step is not None else None
     # If the coordinator was lost with all agents, no rank has a report. Then use the newest step in
     # the coordinator's saved account of where the job's time went.
     if not steps and group.time_account.generation == generation:
@@ -241,7 +242,9 @@ def describe_resume(step: int | None, source: Source) -> str:
     """Return where training has continued. ``step`` is None if the script saves by itself."""
     if step is None:
         return "restarted"
-    return "started over" if source is Source.NONE else f"resumed at step {step} {_SOURCES[source]}"
+    if source is Source.NONE and not step:
+        return "started over"
+    return f"resumed at step {step} {_SOURCES[source]}"
 
 
 def describe_recovery(
@@ -308,6 +311,8 @@ def with_phases(recovery: RecoveryProgress, ranks: tuple[RankReport, ...], now: 
 
 def mark_training(group: Group, ranks: tuple[RankReport, ...], now: float) -> Group:
     """Mark the generation as training, close the open incidents, and report the recovery."""
+    if group.resumes and ranks and ranks[0].loaded_step is not None:
+        group = count_lost_steps(group, RestoreOrder(Source.NONE, ranks[0].loaded_step))
     if group.has_never_trained:
         # Ranks may have ended before we noticed that they train.
         started_at = min([now, *(rank.ended_at for rank in ranks if rank.ended_at is not None)])

@@ -34,6 +34,9 @@ DECLARED = ProtectionReport(
     "`restart.resume` names the script's own checkpoints",
     ADD_CALLS,
 )
+OBSERVED = ProtectionReport(
+    ProtectionLevel.OWN_CHECKPOINTS, "The script has resumed from its own checkpoint", ADD_CALLS
+)
 UNSEEN = ProtectionReport(
     ProtectionLevel.NONE,
     "So far, KeepStep has seen no trainer that it knows, "
@@ -113,7 +116,15 @@ def decide_protection(group: Group, now: float) -> ProtectionReport | None:
         return None
     if lowest and lowest.level is ProtectionLevel.NONE and group.spec.restart.resume is not None:
         return DECLARED
-    return lowest
+    return OBSERVED if lowest == NEVER_RESTORES and _resumes_by_itself(group) else lowest
+
+
+def _resumes_by_itself(group: Group) -> bool:
+    """Return whether the newest restart with evidence has gone on from the script's checkpoint."""
+    loaded_step = group.ranks[0].loaded_step
+    if loaded_step is None or not group.resumes:
+        return group.protection.report == OBSERVED
+    return loaded_step > 0
 
 
 def warn_if_started_over(group: Group, reached_step: int | None, now: float) -> Group:
@@ -135,13 +146,14 @@ def warn_if_started_over(group: Group, reached_step: int | None, now: float) -> 
         )
     elif rank.loaded_step == 0 and report == DECLARED:
         text = (
-            "The script's optimizer began again at its first update. Check that "
+            "The script began again at its first update. Check that "
             "`restart.resume.when` matches a checkpoint, and that `args` restore all of it"
         )
     elif rank.loaded_step or rank.restored is not None:
         return group
     elif report and report.level is ProtectionLevel.NONE:
-        text = f"The job may have started over. {ADD_RESUME}"
+        verb = "started" if rank.loaded_step == 0 else "may have started"
+        text = f"The job {verb} over. {ADD_RESUME}"
     else:
         return group
     return group.with_event(now, EventReason.STARTED_OVER, text)

@@ -110,7 +110,7 @@ def find_exemption(group: Group, restore: RestoreOrder) -> str:
         return "A rollback has abandoned the steps after this checkpoint, so they may differ"
     if group.spec.roles:
         return "Ranks with roles train asynchronously, so no step can be repeated"
-    # With counted steps, the ranks may still compare a learning rate.
+    # With counted steps, the ranks may still compare an update of their log.
     if restore.source is Source.NONE and group.progress.counted_step is None:
         return "KeepStep restored no state, so it has no step to compare"
     return ""
@@ -123,7 +123,8 @@ def begin_resume(group: Group, restore: RestoreOrder) -> Group:
     """
     resumes = tuple(resume for resume in group.resumes if resume.verification is not None)
     is_rehearsing = group.spec.rehearse and group.generation.number > 0
-    if restore.source is not Source.NONE or group.recovery is not None or is_rehearsing:
+    has_trained = restore.source is not Source.NONE or group.progress.counted_step is not None
+    if has_trained or group.recovery is not None or is_rehearsing:
         exemption = find_exemption(group, restore)
         verification = Verification.UNVERIFIED if exemption else None
         resumes += (ResumeResult(group.generation.number, verification, exemption),)
@@ -176,7 +177,7 @@ def _is_verdict_overdue(group: Group) -> bool:
 
 
 def _is_past_verdict(rank: RankReport) -> bool:
-    # A rank that trains without reporting steps gives no verdict.
+    # A rank without steps gives no verdict, and one with counted steps gives it before its first.
     if rank.new_step_at is None or rank.step_at is None or rank.counted:
         return True
     return rank.step_at - rank.new_step_at > VERDICT_S

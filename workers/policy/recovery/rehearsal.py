@@ -51,7 +51,7 @@ def judge_restart(group: Group, observation: GroupObservation) -> RestartResult 
     generation = group.generation
     for event in group.event_log.events:
         if event.generation == generation.number and event.reason in WRONG_RESUMES:
-            return RestartResult(Verification.DIFFERS, event.message)
+            return RestartResult(Verification.DIFFERS, event.message, _has_loaded(group))
     resume = next((one for one in group.resumes if one.generation == generation.number), None)
     if group.restore is None or resume is None or resume.verification is None:
         return None
@@ -59,7 +59,7 @@ def judge_restart(group: Group, observation: GroupObservation) -> RestartResult 
         return None
     detail = quote_job_text(resume.verification_detail)
     if group.restore.source is Source.NONE:
-        return _judge_own_resume(group, observation, detail)
+        return _judge_own_resume(group, observation, resume.verification, detail)
     text = f"The job {describe_resume(group.restore.step, group.restore.source)}. {detail}"
     if doubts := group.event_log.doubts:  # they name state that one step may not read
         advice = f"Later steps may still differ: see the warning {doubts[0]}"
@@ -67,8 +67,12 @@ def judge_restart(group: Group, observation: GroupObservation) -> RestartResult 
     return RestartResult(resume.verification, text, resume.verification is not Verification.DIFFERS)
 
 
+def _has_loaded(group: Group) -> bool:
+    return any(rank.loaded_step for rank in group.ranks)
+
+
 def _judge_own_resume(
-    group: Group, observation: GroupObservation, detail: str
+    group: Group, observation: GroupObservation, verification: Verification, detail: str
 ) -> RestartResult | None:
     checkpoint = find_script_checkpoint(observation)
     has_finished = all(rank.exit_code == 0 for rank in group.ranks)
@@ -77,20 +81,15 @@ def _judge_own_resume(
     if group.protection.report == DECLARED and not checkpoint.path:
         text = "No checkpoint matched `restart.resume.when` at the restart"
         return RestartResult(Verification.DIFFERS, text)
-    source = quote_job_text(checkpoint.path) if checkpoint.path else "its trainer's checkpoint"
+    source = quote_job_text(checkpoint.path) if checkpoint.path else "its own checkpoint"
     # KeepStep itself passes a trainer its checkpoint, and warns if there is none.
     report = group.protection.report or DECLARED
     is_trainer = report != DECLARED and report.level is ProtectionLevel.OWN_CHECKPOINTS
-    has_loaded = any(rank.loaded_step for rank in group.ranks)
-    has_resumed = is_trainer or has_loaded or checkpoint.has_advanced
+    has_resumed = is_trainer or _has_loaded(group) or checkpoint.has_advanced
     if not has_resumed:
         detail = "KeepStep cannot tell whether it went on or started over, so check its log"
-    text = join_sentences(
-        f"The script restarted with {source}, and trains on",
-        detail,
-        "KeepStep cannot compare the weights or the data of a script without snapshots",
-    )
-    return RestartResult(Verification.UNVERIFIED, text, has_resumed)
+    text = join_sentences(f"The script restarted with {source}, and trains on", detail)
+    return RestartResult(verification, text, has_resumed)
 
 
 def record_restart(group: Group, observation: GroupObservation, now: float) -> Group:

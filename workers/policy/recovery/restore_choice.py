@@ -313,7 +313,9 @@ def _launch_from(
     # lost steps.
     group = report_lost_state(group, observation, now, restore)
     group = record_rollback_target(group, restore, now)
-    group = count_lost_steps(group, restore)
+    # A script whose steps are only counted shows at its first update what it has loaded.
+    if restore.source is not Source.NONE or group.progress.counted_step is None:
+        group = count_lost_steps(group, restore)
     # After a failure, the event of the recovery says where training has continued.
     if group.recovery is None and not group.has_never_trained:
         group = group.with_event(now, EventReason.NODES_CHANGED, _describe_move(group, restore))

@@ -228,6 +228,8 @@ def _find_last_step(decision: JobDecision) -> int | None:
     That is the job's best step, unless they were still repeating earlier steps.
     """
     job = decision.job
+    if job.pace.counted_step is not None:
+        return job.pace.counted_step
     is_repeating = bool(job.open_incidents) or not has_made_progress(job, decision.attempt)
     if is_repeating and job.best_step is not None and job.step is not None:
         return job.step

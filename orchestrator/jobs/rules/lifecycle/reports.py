@@ -25,6 +25,7 @@ from orchestrator.jobs.rules.lifecycle.preemptibility import update_scheduling_s
 from orchestrator.jobs.rules.lifecycle.unsaved_work import watch_saving
 from workers.contract.messages import (
     Failure,
+    FirstRestore,
     FollowUp,
     GroupEvent,
     GroupPhase,
@@ -108,7 +109,7 @@ def _add_verdict(incident: Incident, report: GroupReport) -> Incident:
     if incident.attempt == report.attempt:  # the coordinator completes its own incidents
         return incident
     # The incident is of an earlier attempt, so this attempt's first resume gives its verdict.
-    has_started_over = report.first_restore and report.first_restore.source is Source.NONE
+    has_started_over = report.first_restore == FirstRestore(0, Source.NONE)
     if not report.resumes or has_started_over:
         return mark_unverified(incident, "The job has repeated no step that KeepStep could compare")
     resume = report.resumes[0]

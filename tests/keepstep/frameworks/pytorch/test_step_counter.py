@@ -36,16 +36,9 @@ def test_each_step_counts_once(warm: WarmLauncher, shm: Path, style: str, step: 
     assert (report.step, report.loaded_step, report.restored_at) == (step, loaded, None)
 
 
-@pytest.mark.parametrize(("style", "verification"), [("goes-on", "unverified"), ("new-rate", "differs"), ("loads", None)])
-def test_a_restart_compares_the_rate_of_its_first_update(warm: WarmLauncher, shm: Path, style: str, verification: str | None) -> None:
-    run_and_watch(warm, shm, "two")
-    verdict = run_and_watch(warm, shm, style).verdict
-    assert (verdict and verdict.worst.verification) == verification
-
-
 def test_a_new_optimizer_is_no_sign_of_starting_over_if_the_script_has_changed_it_before(warm: WarmLauncher, shm: Path) -> None:
     run_and_watch(warm, shm, "rounds")
-    assert run_and_watch(warm, shm, "two").report.loaded_step is None
+    assert run_and_watch(warm, shm, "other-weights").report.loaded_step is None
 
 
 def test_an_evaluation_is_work_between_steps(warm: WarmLauncher, shm: Path) -> None:
