@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from keepstep.protocol.verification import read_verdict
 from tests.accelerators.devices import FOUR_GPUS, SIMULATED, skip_without_compiler
 from tests.keepstep.frameworks.exact_resume import step_lines
 from tests.keepstep.frameworks.sharded_runs import ShardedRuns
@@ -164,3 +165,14 @@ def test_fsdp_resumes_exactly_on_the_simulated_device(simulated: WarmLauncher, s
 def test_ranks_gather_a_reference_model_alike_if_one_skips_a_snapshot(simulated: WarmLauncher, shm: Path, tmp_path: Path) -> None:
     runs = ShardedRuns(simulated, shm, tmp_path, "train_sharded_trainers.py trl fsdp2 dpo gradients_only")
     assert runs.run("skips")["result="] == runs.run("")["result="]
+
+
+@pytest.mark.parametrize("stage", [1, 3])
+@pytest.mark.parametrize(("forgotten", "verification"), [("nothing", "exact"), ("data", "differs")])
+def test_the_own_resume_of_deepspeed_gets_its_verdict(
+    launcher: WarmLauncher, shm: Path, stage: int, forgotten: str, verification: str
+) -> None:
+    for _ in range(2):
+        launcher.run(shm, 2, f"{Path(__file__).parent}/programs/deepspeed_resumes_itself.py {stage} {forgotten}", [0, 0])
+    verdict = read_verdict(shm, 0, launcher.generation)
+    assert (verdict.verification, verdict.step) == (verification, 6)

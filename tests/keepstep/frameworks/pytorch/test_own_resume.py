@@ -26,7 +26,7 @@ def restart(warm: WarmLauncher, shm: Path, options: str, ranks: int = 1) -> tupl
     return train(warm, shm, options, ranks)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("optimizer", ["AdamW", "SGD"])
 @pytest.mark.parametrize("forgotten", ["nothing", "optimizer", "data", "dropout", "schedule"])
 def test_only_a_whole_resume_is_exact(warm: WarmLauncher, shm: Path, optimizer: str, forgotten: str) -> None:
@@ -34,12 +34,12 @@ def test_only_a_whole_resume_is_exact(warm: WarmLauncher, shm: Path, optimizer: 
     assert restart(warm, shm, f"--optimizer {optimizer} --forget {forgotten}") == (verdict, CHECKPOINT_STEP)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_forgotten_weights_show_through_the_count_of_the_optimizer(warm: WarmLauncher, shm: Path) -> None:
     assert restart(warm, shm, "--forget model") == ("differs", CHECKPOINT_STEP)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("options", ["", "--optimizer SGD", "--habit unseeded"])
 def test_a_script_that_loads_nothing_has_started_over(warm: WarmLauncher, shm: Path, options: str) -> None:
     assert restart(warm, shm, f"--forget everything {options}") == ("unverified", STARTED_OVER)
@@ -65,19 +65,19 @@ def test_another_number_of_ranks_is_not_compared(warm: WarmLauncher, shm: Path) 
     assert train(warm, shm, "--wrap ddp") == ("unverified", CHECKPOINT_STEP)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_checkpoint_of_the_last_update_shows_the_step(warm: WarmLauncher, shm: Path) -> None:
     train(warm, shm, f"--optimizer SGD --steps {CHECKPOINT_STEP}")
     assert train(warm, shm, "--optimizer SGD") == ("unverified", CHECKPOINT_STEP)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_second_restart_is_compared_with_the_first_run(warm: WarmLauncher, shm: Path) -> None:
     restart(warm, shm, "--forget data")
     assert train(warm, shm, "--forget data") == ("differs", CHECKPOINT_STEP)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_steps_of_sgd_go_on_from_the_checkpoint(warm: WarmLauncher, shm: Path) -> None:
     restart(warm, shm, "--optimizer SGD")
     assert StatusPage.open(NodeFiles(shm).counted_steps(0)).step == LAST_STEP

@@ -9,7 +9,7 @@ from keepstep.protocol.reasons import Reason
 from orchestrator.jobs.rules.insights.advice import advise_on_recovery
 from tests.workers.make import NOW, group, observe, observe_ranks, rank, recovery, silent, spec, stacks, status
 from workers.contract.agent_messages import KernelWait
-from workers.contract.messages import FailureClass, FollowUp, RankReport
+from workers.contract.messages import FailureClass, FollowUp, RankReport, ResumeResult
 from workers.policy.diagnosis.incidents import new_incident
 from workers.policy.diagnosis.rank_progress import find_training_start
 from workers.policy.diagnosis.verdict import FailureVerdict
@@ -40,7 +40,7 @@ def test_neither_a_drain_nor_a_script_without_further_steps_waits_forever() -> N
     assert find_training_start(RECOVERING, (silent(0), silent(1)), NOW) == NOW - 20 + RECOVERING.spec.timeouts.start_s
 
 
-def test_an_incident_has_a_recovery_time_but_no_lost_steps() -> None:
+def test_an_incident_has_a_recovery_time() -> None:
     decision = decide_group(RECOVERING, observe_ranks(*counted_ranks()), NOW)
     (incident,) = decision.group.history.incidents
     assert (incident.lost_steps, incident.recovery_seconds) == (None, 11)
@@ -94,8 +94,8 @@ def test_a_count_of_only_some_ranks_is_not_the_jobs() -> None:
     assert group_after(COUNTING_STEPS, counted_ranks()[0], silent(1)).progress.counted_step == 40
 
 
-def test_a_failure_names_no_counted_step() -> None:
-    assert new_incident(group_after(COUNTING_STEPS, *counted_ranks()), HANG, None, NOW).last_step is None
+def test_a_failure_names_the_counted_step() -> None:
+    assert new_incident(group_after(COUNTING_STEPS, *counted_ranks()), HANG, None, NOW).last_step == 41
 
 
 @pytest.mark.parametrize(("steps", "reason"), [([50, 50, 50], Reason.BUDGET_SPENT), ([50, 60, 70], None), ([50, 45, 48], None)])
@@ -105,3 +105,25 @@ def test_three_hangs_end_an_attempt_only_at_the_same_step(steps: list[int], reas
         hung, end = charge_failure(group_after(hung, *counted_ranks(step=step)), NOW, HANG)
         reasons.append(end and end[0])
     assert reasons == [None, None, reason]
+
+
+def restart_after_step_50(loaded_step: int | None) -> Group:
+    failed = recovery(NOW - 21, NOW - 21, NOW - 21, last_step=50)
+    resume = ResumeResult(COUNTING_STEPS.generation.number, None, "")
+    restarting = replace(COUNTING_STEPS, recovery=failed, resumes=(resume,))
+    return group_after(restarting, *counted_ranks(loaded_step=loaded_step))
+
+
+@pytest.mark.parametrize(("loaded_step", "lost_steps"), [(30, 20), (0, 50), (None, None)])
+def test_an_incident_has_the_steps_that_the_script_repeats(loaded_step: int | None, lost_steps: int | None) -> None:
+    (incident,) = restart_after_step_50(loaded_step).history.incidents
+    assert (incident.resumed_step, incident.lost_steps) == (loaded_step, lost_steps)
+
+
+@pytest.mark.parametrize(("loaded_step", "level"), [(30, "own_checkpoints"), (0, "none"), (None, "none")])
+def test_a_script_that_is_seen_to_resume_has_its_own_checkpoints(loaded_step: int | None, level: str) -> None:
+    assert restart_after_step_50(loaded_step).protection.report.level == level
+
+
+def test_a_checkpoint_that_the_first_start_loads_shows_no_resume() -> None:
+    assert group_after(COUNTING_STEPS, *counted_ranks(loaded_step=30)).protection.report.level == "none"
