@@ -12,6 +12,8 @@ CUDA_VENV := $(VENV)-cuda
 CUDA_TORCH := torch==2.16.0 "nvidia-cuda-crt==13.2.*"
 # With those of its dependencies that $(VENV) lacks.
 DEEPSPEED := deepspeed==0.20.4 einops==0.8.2 hjson==3.1.0 ninja==1.13.2 py-cpuinfo==9.0.0
+# Without its dependencies; see tests/stacks/torchtitan.txt.
+TORCHTITAN := torchtitan==0.5.0
 BIN := $(VENV)/bin
 PYTHON := $(BIN)/python
 # Two cores must do for tests; libraries that take all of them only slow each other down.
@@ -171,10 +173,11 @@ echo "import site; site.addsitedir('$$($(PYTHON) -c '$(PACKAGES)')')" > "$$($(@D
 ln -sf $(abspath $(BIN)/py-spy $(BIN)/uv) $(@D)/bin/
 endef
 
-$(VENV)-%/.stacks: tests/stacks/%.txt $(VENV)/.python | $(VENV)/.all
+$(VENV)-%/.stacks: tests/stacks/%.txt tests/stacks/torchtitan.txt $(VENV)/.python | $(VENV)/.all
 	$(PYTHON) -m venv --clear --without-pip $(@D)
 	$(inherit)
 	DS_ACCELERATOR=cpu $(PYTHON) -m pip --python $(@D)/bin/python install -q --no-compile --no-build-isolation -r $<
+	$(PYTHON) -m pip --python $(@D)/bin/python install -q --no-compile --no-deps $(TORCHTITAN)
 	@touch $@
 
 # An extra index would offer the CPU build of torch, and pip would prefer it.

@@ -33,6 +33,11 @@ STREAM = "datasets.iterable_dataset.IterableDataset"
 LOADER = "torchdata.stateful_dataloader.stateful_dataloader.StatefulDataLoader"
 DISPATCHER = "accelerate.data_loader.DataLoaderDispatcher"
 ACCELERATE_LOADERS = "accelerate.data_loader.DataLoaderShard", DISPATCHER
+FABRIC_LOADERS = (
+    "lightning.fabric.wrappers._FabricDataLoader",
+    "lightning_fabric.wrappers._FabricDataLoader",
+)
+PREPARED_LOADERS = (*ACCELERATE_LOADERS, *FABRIC_LOADERS)
 # Attribute; see ``keepstep.data.set_prefetch_depth``.
 STATED_DEPTH_ATTRIBUTE = "keepstep_prefetch_depth"
 
@@ -141,6 +146,10 @@ class LoaderPosition(ABC):
     @abstractmethod
     def has_common_epoch_ends(self, world_size: int) -> bool:
         """Return whether we know that epochs end at the same step on all ranks."""
+
+    @abstractmethod
+    def count_resumed_batches(self) -> int:
+        """Return how many batches of its epoch the next pass leaves out, as it continues one."""
 
     def is_endless(self) -> bool:
         """Return whether the script reads the loader in a loop that does not end with an epoch."""
@@ -262,6 +271,9 @@ class BatchesPosition(LoaderPosition):
 
     def has_common_epoch_ends(self, world_size: int) -> bool:
         return True
+
+    def count_resumed_batches(self) -> int:
+        return int(self._loader().state_dict()["sample"] // self._loader().batch_size)
 
     def is_endless(self) -> bool:
         return bool(self._loader().is_endless)

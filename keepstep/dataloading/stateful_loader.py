@@ -74,6 +74,11 @@ class StatefulPosition(LoaderPosition):
         is_split_evenly = isinstance_by_name(loader.sampler, "torch.utils.data.DistributedSampler")
         return has_length(loader) and (world_size == 1 or is_split_evenly)
 
+    def count_resumed_batches(self) -> int:
+        loader = self._loader()
+        resumes = loader._initial_iter_for_state_dict and not loader._iterator._finished
+        return loader._iterator._num_yielded if resumes else 0
+
     def read_generator(self) -> torch.Tensor | None:
         """Return the state of the loader's ``generator`` at the position of training."""
         at_last_used = self._find_state_at_last_used()

@@ -76,6 +76,10 @@ class FrameworkAdapter(ABC):
 
     # -- saving and restoring
 
+    def expand(self, parts: dict[str, Any]) -> dict[str, Any]:
+        """Return what to save for the script's parts: also the parts that those hold."""
+        return parts
+
     @abstractmethod
     def begin(self, parts: dict[str, Any]) -> None:
         """Take note of the parts. Raises StateError for one that cannot be saved.

@@ -8,9 +8,10 @@ from functools import partial
 from typing import Any
 
 from keepstep.dataloading.position import (
-    ACCELERATE_LOADERS,
     BATCHES,
+    FABRIC_LOADERS,
     LOADER,
+    PREPARED_LOADERS,
     STATED_DEPTH_ATTRIBUTE,
     STREAM,
     BatchesPosition,
@@ -138,11 +139,11 @@ class DataPositions:
             return BatchesPosition(loader, warn)
         if isinstance_by_name(loader, LOADER):
             return follow_stateful_loader(loader, warn)
-        from keepstep.frameworks.pytorch.loaders.replay import DataPosition, PreparedPosition
+        from keepstep.frameworks.pytorch.loaders import replay
 
-        return PreparedPosition(
-            loader, warn, DataPosition(self._warn, self._device, self._replaying)
-        )
+        is_fabric = isinstance_by_name(loader, *FABRIC_LOADERS)
+        kind = replay.FabricPosition if is_fabric else replay.PreparedPosition
+        return kind(loader, warn, replay.DataPosition(self._warn, self._device, self._replaying))
 
     def _read_generator(self, position: LoaderPosition) -> Any:
         """Return the state of a StatefulDataLoader's ``generator``, or None.
@@ -168,9 +169,9 @@ def _warn_about(warn: Callable[[str, str], None], name: str, template: str) -> N
 
 def _find_loaders(parts: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
     for name, part in parts.items():
-        if isinstance_by_name(part, BATCHES, LOADER, *ACCELERATE_LOADERS):
+        if isinstance_by_name(part, BATCHES, LOADER, *PREPARED_LOADERS):
             yield name, part
-        if isinstance_by_name(part, *ACCELERATE_LOADERS):  # its position covers the loader inside
+        if isinstance_by_name(part, *PREPARED_LOADERS):  # its position covers the loader inside
             continue
         for key, value in getattr(part, "__dict__", {}).items():
             if isinstance_by_name(value, BATCHES, LOADER):

@@ -209,7 +209,7 @@ STATEFUL_LOADER = LibraryPatch(
         "StatefulDataLoader": (
             "_get_iterator _iterator _initial_iter_for_state_dict next_iter_state"
         ),
-        "iterator": "__next__ _num_yielded",
+        "iterator": "__next__ _num_yielded _finished",
     },
 )
 PREPARED_LOADER = LibraryPatch(
@@ -218,6 +218,20 @@ PREPARED_LOADER = LibraryPatch(
     {
         "DataLoaderAdapter": "base_dataloader skip_batches iteration end_of_dataloader",
         "DataLoaderDispatcher": "split_batches state.num_processes state.process_index",
+    },
+)
+ACCELERATOR_PARTS = LibraryPatch(
+    "accelerate.parts",
+    "save all that an Accelerator has prepared",
+    {"Accelerator": "_models _optimizers _schedulers _dataloaders _custom_objects step"},
+)
+FABRIC_PARTS = LibraryPatch(
+    "lightning.fabric_parts",
+    "save the models, optimizers and loaders that Fabric has set up",
+    {
+        "_FabricModule": "_forward_module",
+        "_FabricOptimizer": "optimizer _strategy.precision",
+        "_FabricDataLoader": "_dataloader _num_iter_calls",
     },
 )
 STREAM_POSITION = LibraryPatch(

@@ -15,7 +15,7 @@ import os
 import sys
 import threading
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager
 from enum import Enum, auto
 from functools import partial
@@ -33,6 +33,7 @@ from keepstep.common.records import CONCURRENT, has_record
 from keepstep.common.tracker_flush import FLUSHERS, flush_trackers
 from keepstep.common.training_exit import failure_callbacks
 from keepstep.common.user_code import adopt_calling_package
+from keepstep.dataloading.position import find_position
 from keepstep.frameworks.base import FrameworkAdapter
 from keepstep.frameworks.registry import find_untested_libraries
 from keepstep.protocol.notes import leave_note
@@ -193,13 +194,17 @@ class Run:
         is_in_job = self.config.shm or os.environ.get("KEEPSTEP_SHM")
         if not is_in_job and self.rank == 0 and not self._has_restored:
             print(NOTHING_SAVED, file=sys.stderr, flush=True)
+        given = parts
+        parts = self.adapter.expand(given)
         # The script may have reset a reused part for the next training. Saving the previous
         # training's last step now would then store the wrong state.
         reuses_parts = self.training is not None and self.training.shares_objects_with(parts)
         self.finish(saves_last_step=not reuses_parts)
-        saved = self._begin_training(parts, elastic, trainer=None)
+        saved = self._begin_training(parts, elastic, trainer=None, given_names=given)
         source = self.config.restore.source if saved and self.config.restore else Source.NONE
-        return SimpleNamespace(step=self.steps, source=str(source), **self.parts)
+        # The script keeps its own wrappers.
+        loaded = {name: self.parts[name] for name in given if parts[name] is given[name]}
+        return SimpleNamespace(step=self.steps, source=str(source), **(given | loaded))
 
     def epochs(self, count: int) -> Iterator[int]:
         """Yield the epochs that are left until this stage has ``count``, numbered from 0.
@@ -260,6 +265,19 @@ class Run:
             if training.epochs.is_inside_pass and self._stop.tell_script(may_stop_now=True):
                 raise SystemExit(0)
         training.step_began_at = time.perf_counter()
+
+    def enumerate(self, loader: Iterable[Any], start: int = 0) -> Iterator[tuple[int, Any]]:
+        """Like Python's ``enumerate``, but continue the count if a restart continues the epoch.
+
+        Raises StateError unless you have passed the loader to ``restore``.
+        """
+        position = find_position(getattr(loader, "keepstep_batches", loader))
+        if position is None:
+            raise StateError(
+                "run.enumerate: KeepStep sees no position in this loader. Pass it to run.restore, "
+                "and put wrappers such as tqdm around run.enumerate"
+            )
+        return enumerate(loader, start + position.count_resumed_batches())
 
     def phase(self, name: str) -> AbstractContextManager[None]:
         """Announce long work between steps, so that KeepStep does not take it for a hang.
@@ -391,14 +409,20 @@ class Run:
         warn_about_versions(self.config)  # DeepSpeed starts after keepstep.start()
 
     def _begin_training(
-        self, parts: dict[str, Any], elastic: bool, trainer: TrainerOptions | None
+        self,
+        parts: dict[str, Any],
+        elastic: bool,
+        trainer: TrainerOptions | None,
+        given_names: Collection[str] = (),
     ) -> SavedStage | None:
         """Load the next stage into the parts, and return its saved state if it has one."""
         self.enter_trainer()
         caller = trainer.caller if trainer else None
         caller = caller or (find_caller() if self.config.shm else StageCaller())
         with self._agent.phase(RankPhase.RESTORE):
-            with self.stages.begin(caller, parts, elastic) as (stage, saved):
+            with self.stages.begin(caller, parts, elastic, given_names) as (stage, saved):
+                if saved:  # an earlier release has saved a composite part without members
+                    parts = {name: parts[name] for name in parts if name in saved.part_names}
                 training = Training(
                     self.adapter, self._agent, stage, parts, saved, self._steps_were_read
                 )

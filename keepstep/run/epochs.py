@@ -146,10 +146,18 @@ def _omit_weights(group: Mapping[str, Any]) -> dict[str, Any]:
     return {key: value for key, value in group.items() if key not in ("params", "param_names")}
 
 
+def _is_module(part: Any) -> bool:
+    return isinstance_by_name(part, "torch.nn.Module")
+
+
 def _may_be_small(part: Any) -> bool:
     """Whether it is a generator, or an object with a ``state_dict`` that is no model."""
-    if isinstance_by_name(part, "torch.nn.Module"):
+    if _is_module(part):
         return next(part.parameters(), None) is None  # a metric
+    # The ``state_dict`` of a Stateful with a model may step its optimizer, to create the moments.
+    attributes = getattr(part, "__dict__", {}).values()
+    if any(map(_has_groups, attributes)) and any(map(_is_module, attributes)):
+        return False
     is_nnx = isinstance_by_name(part, *NNX_CLASSES)
     return not is_nnx and (hasattr(part, "load_state_dict") or is_generator(part))
 

@@ -24,6 +24,12 @@ DEQUE = "keepstep:deque"  # ``{DEQUE: its entries, "maxlen": a number or None}``
 NAMED = "keepstep:namedtuple"  # ``{NAMED: [module, class, *fields], "values": a list}``
 _PACKED_LISTS = {f"keepstep:{tag}" for tag in ("stacked", "numbers", "columns", "groups")}  # of 0.3
 
+# Fabric's container for its state. It is saved as a plain dict.
+ATTRIBUTE_DICTS = (
+    "lightning.fabric.utilities.AttributeDict",
+    "lightning_fabric.utilities.AttributeDict",
+)
+
 _TOO_DEEP = (
     f"state: a part is nested deeper than {MAX_DEPTH} levels, or contains itself. "
     "Save a flatter structure"
@@ -222,7 +228,7 @@ def refill_container(part: Any, state: Any) -> bool:
     if (
         # A subclass with ``state_dict`` is restored through its own methods instead.
         isinstance(part, list | dict)
-        and type(state) is type(part)
+        and (type(state) is type(part) or isinstance_by_name(part, *ATTRIBUTE_DICTS))
         and not hasattr(part, "state_dict")
     ):
         if state is not part:

@@ -214,6 +214,10 @@ class SavedStage:
             return {}, self.rank_local.tree() | {REPLICA: self.shared}
         return self.shared, self.rank_local.tree()
 
+    @property
+    def part_names(self) -> set[str]:
+        return set(self.shared) | set(self.rank_local.parts)
+
     def loaded(self, parts: bool = True) -> SavedStage:
         """Return a copy whose saved arrays are read. Raises StateUnavailable.
 

@@ -8,13 +8,13 @@ from keepstep.protocol.status_page import StatusPage
 from tests.keepstep.warm import WarmLauncher
 
 SCRIPTS = Path(__file__).parents[2] / "benchmarks/scripts"
-PROGRAM = f"{SCRIPTS}/stack_torchtitan.py fsdp --steps 8 --every 3"
+PROGRAM = f"{SCRIPTS}/stack_torchtitan.py fsdp --steps 8 --every 3 --ema"
 
 
 def test_steps_are_counted_and_the_recipe_resumes_exactly(shm: Path, tmp_path: Path) -> None:
     with closing(WarmLauncher(tmp_path, PYTHONPATH=str(SCRIPTS / "torchtitan_on_cpus"), HF_HOME="cache", HF_HUB_OFFLINE="1")) as warm:
-        undisturbed = warm.run(shm, 2, f"{PROGRAM} --job.dump_folder unchanged --own-checkpoints", [0, 0])
-        warm.run(shm, 2, f"{PROGRAM} --job.dump_folder unchanged --own-checkpoints --checkpoint.load_step 6", [0, 0])
+        undisturbed = warm.run(shm, 2, f"{PROGRAM} --output-dir unchanged --own-checkpoints", [0, 0])
+        warm.run(shm, 2, f"{PROGRAM} --output-dir unchanged --own-checkpoints --resume-step 6", [0, 0])
         counted = StatusPage.open(NodeFiles(shm).counted_steps(1)).read()
         assert (counted.restored, [step for step, _ in counted.steps]) == (6, [7, 8])
 

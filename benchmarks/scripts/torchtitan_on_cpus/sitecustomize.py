@@ -14,6 +14,4 @@ torch.cpu.reset_peak_memory_stats = torch.cpu.empty_cache = torch.cpu.memory_sta
 barrier, divide = dist.barrier, FSDPModule.set_gradient_divide_factor
 dist.barrier = lambda *args, device_ids=None, **options: barrier(*args, **options)
 FSDPModule.set_gradient_divide_factor = lambda self, factor: (divide(self, factor), self.set_force_sum_reduction_for_comms(True))
-for name in ("torchtitan.models.moe.kernels", "tensorboard.compat.notf"):  # to do without Triton and TensorFlow
-    sys.modules[name] = type(sys)(name)
-sys.modules["torchtitan.models.moe.kernels"].generate_permute_indices = None
+sys.modules["tensorboard.compat.notf"] = type(sys)("notf")  # to do without TensorFlow

@@ -49,6 +49,12 @@ from keepstep.frameworks.pytorch.state.base_weights import (
     list_base_weights,
 )
 from keepstep.frameworks.pytorch.state.completeness import check_optimizer_state, is_optimizer
+from keepstep.frameworks.pytorch.state.composites import (
+    capture_rest,
+    complete_rest,
+    expand_parts,
+    is_dcp_holder,
+)
 from keepstep.frameworks.pytorch.state.deepspeed import (
     DeepSpeedState,
     find_engine_state,
@@ -124,7 +130,6 @@ from keepstep.snapshot.sketch import LeafSelector
 from keepstep.state.arrays import isinstance_by_name
 from keepstep.state.in_place import is_tree
 from keepstep.state.parts import (
-    capture_part,
     derive_seed,
     get_random_state,
     pack_sequences,
@@ -224,6 +229,9 @@ class TorchAdapter(FrameworkAdapter):
     def join(cls, config: RankConfig) -> TorchAdapter:
         return cls(config.position, config.launched)
 
+    def expand(self, parts: dict[str, Any]) -> dict[str, Any]:
+        return expand_parts(parts)
+
     def begin(self, parts: dict[str, Any]) -> None:
         """Refuse parts that we cannot save, and start to track the others.
 
@@ -310,7 +318,7 @@ class TorchAdapter(FrameworkAdapter):
         placements = {}
         parts = self._without_engines_optimizers(parts)
         for name, part in parts.items():
-            state, placements[name] = self._capture_part(name, part)
+            state, placements[name] = self._capture_part(name, parts)
             is_unchecked = name in self._unchecked_optimizer_names
             if is_unchecked and check_optimizer_state(name, part, state, parts.values()):
                 self._unchecked_optimizer_names.remove(name)
@@ -394,16 +402,17 @@ class TorchAdapter(FrameworkAdapter):
         parameter_ids = set(map(id, list_parameters(part)))
         return parameter_ids <= self._shared_parameter_ids and is_replicating(part)
 
-    def _capture_part(self, name: str, part: Any) -> tuple[Any, DevicePlacement]:
+    def _capture_part(self, name: str, parts: dict[str, Any]) -> tuple[Any, DevicePlacement]:
         """Return the state of a part, and which of its tensors are on the device.
 
         The placement leaves out weights and their optimizer state, because they follow the model.
         """
+        part = parts[name]
         if isinstance(part, torch.nn.Module):
             return self._capture_module(name, part)
         if isinstance(part, torch.optim.Optimizer):
             return self._capture_optimizer(part)
-        return record_placement(capture_part(part), self.device)
+        return record_placement(capture_rest(part, parts.values()), self.device)
 
     def _capture_module(
         self, name: str, module: torch.nn.Module
@@ -543,8 +552,8 @@ class TorchAdapter(FrameworkAdapter):
         """
         if name in self._engines:
             return choose_from_engine(self._engines[name])
-        if name in self._engine_optimizer_names:
-            return lambda _: ()  # its engine's samples cover it
+        if name in self._engine_optimizer_names or is_dcp_holder(part):
+            return lambda _: ()  # the samples of its engine, or of its members, cover it
         if isinstance(part, torch.nn.Module):
             return choose_from_module(part)
         # ``choose_from_optimizer`` reads both attributes, which a subclass may lack.
@@ -731,6 +740,7 @@ def restore_torch_part(
             scaler.load_state_dict(scaler_state)
         load_optimizer(part, state, frozenset(replaced))
         return part
+    state = complete_rest(part, state)
     if is_tree(part):
         # Deques and named tuples were saved in a packed form, so rebuild them.
         return unpack_sequences(

@@ -12,10 +12,12 @@ from dataclasses import replace
 from typing import Any
 
 from keepstep.common.stopwatch import PROGRESS
+from keepstep.dataloading.position import FABRIC_LOADERS
 from keepstep.protocol.node_files import NodeFiles
 from keepstep.protocol.rank_config import RankConfig, RestoreConfig
 from keepstep.snapshot.reader import RestoredState, open_copies, open_snapshot
 from keepstep.snapshot.resize_summary import OldRankSample
+from keepstep.state.arrays import isinstance_by_name
 from keepstep.state.elastic import adapt_local_state
 from keepstep.state.saved_stages import SavedStage, unpack_stages
 from keepstep.state.tree import StateError, StateUnavailable
@@ -44,7 +46,8 @@ def find_indivisible_part(parts: Mapping[str, Any]) -> str | None:
             f"{name}.{key}": value for key, value in getattr(part, "__dict__", {}).items()
         }
         for path, value in ({name: part} | attributes).items():
-            if isinstance(value, positioned_types) and hasattr(value, "state_dict"):
+            is_fabric = isinstance_by_name(value, *FABRIC_LOADERS)
+            if is_fabric or (isinstance(value, positioned_types) and hasattr(value, "state_dict")):
                 return (
                     f"{path} is a {type(value).__name__}, so another number of ranks would skip "
                     "or repeat samples"

@@ -8,7 +8,7 @@ from __future__ import annotations
 import contextlib
 import sys
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import asdict, dataclass, field, replace
 from typing import Any, NamedTuple
 
@@ -258,19 +258,24 @@ class StageSequence:
 
     @contextlib.contextmanager
     def begin(
-        self, caller: StageCaller, parts: Mapping[str, Any], elastic: bool
+        self,
+        caller: StageCaller,
+        parts: Mapping[str, Any],
+        elastic: bool,
+        given_names: Collection[str],
     ) -> Iterator[tuple[Stage, SavedStage | None]]:
         """Begin the next stage, and yield it with its saved state, if it has one.
 
-        Read the arrays of its parts before the block ends. Raises StateError, and SystemExit if the
-        job is being stopped.
+        Read the arrays of its parts before the block ends. ``given_names`` are the script's own,
+        without members of composite parts. Raises StateError, and SystemExit if the job is being
+        stopped.
         """
         self._exit_if_stopped()
         if self._config.shm is None:
             yield Stage(first_job_step=self.job_steps), None
             return
         try:
-            yield self._begin_in_job(caller, parts, elastic)
+            yield self._begin_in_job(caller, parts, elastic, given_names)
         except StateError as error:
             # An adapter may have wrapped a StateUnavailable in an error with advice for the script.
             # The script is not to blame for an unreadable state, so raise the cause itself.
@@ -286,7 +291,11 @@ class StageSequence:
             self._handover.wait_for_node(self._config.shm, self._config.position)
 
     def _begin_in_job(
-        self, caller: StageCaller, parts: Mapping[str, Any], elastic: bool
+        self,
+        caller: StageCaller,
+        parts: Mapping[str, Any],
+        elastic: bool,
+        given_names: Collection[str],
     ) -> tuple[Stage, SavedStage | None]:
         handover = self._handover
         stages, saving_index, is_resized = self._read_newest_stages(elastic)
@@ -307,7 +316,8 @@ class StageSequence:
         else:
             # The adapter reads the arrays of the parts straight into the script's objects.
             saved = stages[index].loaded(parts=False)
-            _check_part_names(saved, parts)
+            if not given_names or saved.part_names != set(given_names):
+                _check_part_names(saved, parts)
             stage.later = stages[index + 1 :]
             stage.saved_steps = saved.steps
             stage.had_finished = saved.finished
@@ -495,10 +505,9 @@ def _is_by_order(caller: StageCaller, saved: list[StageSummary], index: int) -> 
 
 
 def _check_part_names(saved: SavedStage, parts: Mapping[str, Any]) -> None:
-    saved_names = set(saved.shared) | set(saved.rank_local.parts)
-    if saved_names != set(parts):
+    if saved.part_names != set(parts):
         raise StateError(
-            f"restore: step {saved.steps} has the parts {sorted(saved_names)}, "
+            f"restore: step {saved.steps} has the parts {sorted(saved.part_names)}, "
             f"but the script passes {sorted(parts)}. Pass the same parts"
         )
 

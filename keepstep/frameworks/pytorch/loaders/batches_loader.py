@@ -111,6 +111,7 @@ class BatchesLoader:
                 f"but Batches has {position.length}"
             )
         self.dataset = dataset  # as in a DataLoader
+        self.keepstep_batches = position  # for ``run.enumerate``
         self._position = position
         self._loader: DataLoader[Any] = DataLoader(
             _SeededDataset(dataset, position.seed),  # type: ignore[arg-type]  # has __getitems__

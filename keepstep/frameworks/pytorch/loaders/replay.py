@@ -1,4 +1,4 @@
-"""Resumes ordinary torch DataLoaders in the middle of an epoch, for trainers and for accelerate.
+"""Resumes torch DataLoaders in the middle of an epoch, for trainers, accelerate and Fabric.
 
 A DataLoader has no position that we could save. So we save the random generators as they were when
 the epoch began. After a restart they give the same order again, and we skip the batches that were
@@ -42,7 +42,13 @@ from keepstep.frameworks.pytorch.loaders.seeker import (
 from keepstep.frameworks.pytorch.loaders.worker_randomness import WorkerStarts, WorkerStates
 from keepstep.older_data import trainer_states
 from keepstep.patches.patch import LibraryPatch, limit_to_thread
-from keepstep.patches.pytorch import PREPARED_LOADER, SKIP_BATCHES, STATEFUL_LOADER, WORKER_SEEDS
+from keepstep.patches.pytorch import (
+    FABRIC_PARTS,
+    PREPARED_LOADER,
+    SKIP_BATCHES,
+    STATEFUL_LOADER,
+    WORKER_SEEDS,
+)
 from keepstep.state.arrays import isinstance_by_name
 from keepstep.state.parts import (
     get_part_state,
@@ -117,15 +123,9 @@ class DataPosition:
 
         The caller must set ``taken`` to 0 once the epoch has ended.
         """
+        self.restore_generators(loaders)
         loaded = self.loaded_state
         self.loaded_state = {}
-        # Only now do we know the loaders, so only now can their own generators be restored.
-        self._generators = {
-            path: generator
-            for i, loader in enumerate(loaders)
-            for path, generator in _find_generators(loader, str(i))
-        }
-        self._set_generators(loaded.get("own", {}))
         self._loader_ids = {id(getattr(loader, "base_dataloader", loader)) for loader in loaders}
         self._sample_count = sum(map(_count_samples, loaders))
         resumes_midway = self.taken and self._rng_states
@@ -156,6 +156,15 @@ class DataPosition:
             self.worker_states.settle(self.taken - RELOADED_BATCHES)
             yield batch
             before_batch = self._get_rng_state()
+
+    def restore_generators(self, loaders: Sequence[Any]) -> None:
+        """Find the loaders' own generators, and give them their loaded states, only once."""
+        self._generators = {
+            path: generator
+            for i, loader in enumerate(loaders)
+            for path, generator in _find_generators(loader, str(i))
+        }
+        self._set_generators(self.loaded_state.pop("own", {}))
 
     def count_worker_starts(self) -> AbstractContextManager[Any]:
         """Return a context in which we count each start of persistent workers in this thread.
@@ -323,7 +332,7 @@ class DataPosition:
         taken = 0 if has_ended else self.taken
         counts = {"taken": taken, "worker_starts": self._worker_starts.state_dict()}
         if self.loaded_state:
-            return self.loaded_state | counts
+            return {"own": self._generator_states()} | self.loaded_state | counts
         # Inside an epoch, a restart begins with the dataset as it was at the epoch's start.
         if taken or self._persistent_dataset is None:
             dataset_state = self._dataset_state_at_epoch_start
@@ -343,7 +352,7 @@ class DataPosition:
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Take a saved position. The next call of ``batches`` applies it to the loaders."""
-        self.loaded_state = state
+        self.loaded_state = dict(state)
         self.taken = state["taken"]
         self._rng_states = state["marks"]
         self.worker_states.restore(state.get("workers", {}))
@@ -508,18 +517,51 @@ class PreparedPosition(LoaderPosition):
     """
 
     def __init__(self, loader: Any, warn: Callable[[str], None], replay: DataPosition) -> None:
-        if not PREPARED_LOADER.fits(DataLoaderAdapter=loader):
-            raise StateError(
-                "restore: KeepStep cannot follow a loader of this version of accelerate. "
-                "Use 1.6 or newer, and the newest KeepStep"
-            )
+        self._check(loader)
         super().__init__(loader, warn)
         self._replay = replay
         # The newest batch ends its epoch, and the loader has not counted that yet.
         self._is_last_batch = False
         self._has_native_state = False  # this pass continues from a state of accelerate's own
+        self._pass_count = 0
+        self._has_left_pass = False  # the script has dropped the newest pass before its end
         divert_method(PREPARED_LOADER, loader, "__iter__", self._read_pass)
         vars(loader).update(state_dict=self._read_state, load_state_dict=self._load_state)
+
+    def _check(self, loader: Any) -> None:
+        if not PREPARED_LOADER.fits(DataLoaderAdapter=loader):
+            raise StateError(
+                "restore: KeepStep cannot follow a loader of this version of accelerate. "
+                "Use 1.6 or newer, and the newest KeepStep"
+            )
+
+    def _find_replayed_loader(self) -> Any:
+        return self._loader()
+
+    def _has_no_batch_left(self) -> bool:
+        return bool(self._loader().end_of_dataloader)
+
+    def _read_epoch(self) -> int:
+        """Return the epoch that the first pass after a restart would read."""
+        # accelerate counts an epoch only when the loop asks for a batch after the last one.
+        return int(self._loader().iteration + self._is_last_batch)
+
+    def _set_epoch(self, epoch: int) -> None:
+        self._loader().iteration = epoch
+
+    def step_finished(self) -> None:
+        # An evaluation may read only a few batches. Its next pass starts over, also after a
+        # restart. A loop that is left to end the training makes no further step.
+        if self._has_left_pass:
+            self._close_pass()
+        super().step_finished()
+
+    def _close_pass(self) -> None:
+        self._replay.taken = 0
+        self._is_last_batch = False
+        self._has_native_state = False
+        self._has_left_pass = False
+        self.end_pass()
 
     def is_between_epochs(self) -> bool:
         at_last_used = self._find_state_at_last_used()
@@ -534,6 +576,9 @@ class PreparedPosition(LoaderPosition):
         # with a length evenly by default.
         return world_size == 1 or isinstance_by_name(loader, DISPATCHER) or has_length(loader)
 
+    def count_resumed_batches(self) -> int:
+        return self._replay.taken if self._replay.loaded_state else 0
+
     def _read_pass(self, original_iter: Callable[[Any], Any], loader: Any) -> Iterator[Any]:
         """Yield one pass over the loader, from the restored position if there is one."""
         self._remember_state(self.handed_out, self._read_current_state())
@@ -542,30 +587,34 @@ class PreparedPosition(LoaderPosition):
         # early.
         if not self._replay.loaded_state:
             self._replay.taken = 0
+        self._is_last_batch = False
+        self._has_left_pass = False
+        self._pass_count += 1
+        pass_number = self._pass_count
         batches = _iterate_lazily(original_iter, loader)
         if not self._has_native_state:
-            batches = self._replay.batches(batches, [loader], epoch=loader.iteration)
+            loaders = [self._find_replayed_loader()]
+            batches = self._replay.batches(batches, loaders, self._read_epoch())
         with self._replay.count_worker_starts():  # the first batch starts the workers
             first = iter(list(islice(batches, 1)))
         for batch in chain(first, batches):
-            self._is_last_batch = loader.end_of_dataloader
+            self._is_last_batch = self._has_no_batch_left()
             if self.may_lag:
                 self._remember_state(self.handed_out + 1, self._read_current_state())
             self.hand_out()
-            yield batch
-        self._replay.taken = 0
-        self._is_last_batch = False
-        self._has_native_state = False
-        self.end_pass()
+            try:
+                yield batch
+            except GeneratorExit:
+                self._has_left_pass |= pass_number == self._pass_count
+                raise
+        self._close_pass()
 
     def _read_current_state(self) -> dict[str, Any]:
         """Return the state after the newest batch that the loader has handed out."""
         loader = self._loader()
         if self._has_native_state:
             return dict(type(loader).state_dict(loader))
-        # accelerate counts an epoch only when the loop asks for a batch after the last one.
-        epoch = loader.iteration + 1 if self._is_last_batch else loader.iteration
-        return self._replay.state_dict(self._is_last_batch) | {"epoch": epoch}
+        return self._replay.state_dict(self._is_last_batch) | {"epoch": self._read_epoch()}
 
     def _read_state(self) -> dict[str, Any]:
         return dict(self._find_state_at_last_used() or self._read_current_state())
@@ -578,7 +627,32 @@ class PreparedPosition(LoaderPosition):
             self._loader().base_dataloader.load_state_dict(state)
         else:
             self._replay.load_state_dict(state)
-            self._loader().iteration = state["epoch"]
+            self._set_epoch(state["epoch"])
+            # Another loader may share a generator, and draw from it before this one starts.
+            self._replay.restore_generators([self._find_replayed_loader()])
+
+
+class FabricPosition(PreparedPosition):
+    """The position in a loader from ``fabric.setup_dataloaders``, which does not fetch ahead."""
+
+    def _check(self, loader: Any) -> None:
+        FABRIC_PARTS.check(_FabricDataLoader=loader)
+
+    def _find_replayed_loader(self) -> Any:
+        return self._loader()._dataloader
+
+    def _has_no_batch_left(self) -> bool:
+        loader = self._loader()
+        has_known_end = _count_samples(loader) > 0 and has_length(loader)
+        return has_known_end and self._replay.taken == len(loader)
+
+    def _read_epoch(self) -> int:
+        # Fabric counts an epoch at its start.
+        has_begun = self._replay.taken > 0 and not self._replay.loaded_state
+        return int(self._loader()._num_iter_calls - (has_begun and not self._is_last_batch))
+
+    def _set_epoch(self, epoch: int) -> None:
+        self._loader()._num_iter_calls = epoch
 
 
 def _iterate_lazily(original_iter: Callable[[Any], Any], loader: Any) -> Iterator[Any]:
