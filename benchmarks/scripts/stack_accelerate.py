@@ -12,7 +12,7 @@ run = None if args.own_checkpoints else keepstep.start()
 accelerator, model = Accelerator(fsdp_plugin=FullyShardedDataParallelPlugin(2, auto_wrap_policy="transformer_based_wrap")), llama()
 model, optimizer = accelerator.prepare(model, torch.optim.AdamW(model.parameters()))
 if run:
-    run.restore(model=model, optimizer=optimizer)
+    run.restore(accelerator=accelerator)
     done = run.steps
 elif done := max(map(int, filter(str.isdigit, os.listdir())), default=0):
     accelerator.load_state(str(done))

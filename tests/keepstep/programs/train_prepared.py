@@ -101,7 +101,7 @@ def evaluate(batches):
 
 run = keepstep.start()
 print(f"start= {run.restore(state=state, **parts).step}")
-print(f"parts= {' '.join(run.parts)}")
+print(f"model= {type(run.parts['model']).__name__}")
 for _ in run.epochs(3):
     state["epochs"] += 1
     for index, batch in run.enumerate(loader):

@@ -112,7 +112,7 @@ def with_accelerate():
     optimizer = torch.optim.AdamW((model := Net().to(DEVICE)).parameters(), 0.01)
     model, optimizer, scheduler = accelerator.prepare(model, optimizer, torch.optim.lr_scheduler.StepLR(optimizer, 3, 0.7))
     assert_sharded(model)
-    run.restore(model=model, optimizer=optimizer, scheduler=scheduler)
+    run.restore(accelerator=accelerator)
     while run.steps < STEPS:
         with accelerator.accumulate(model):
             accelerator.backward(loss := model(**batch(accelerator.device))["loss"])

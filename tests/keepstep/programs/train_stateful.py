@@ -47,7 +47,6 @@ torch.manual_seed(run.rank)
 app = AppState(model, optimizer)
 if "bare" not in OPTIONS:
     print(f"start= {run.restore(app=app).step}")
-print(f"parts= {' '.join(run.parts)}")
 for _ in range(6) if "bare" in OPTIONS else run.epochs(6):
     model(torch.randn(3, 4)).square().mean().backward()
     optimizer.step()

@@ -7,6 +7,7 @@ composite stays a part for the rest of its state, with a marker in place of what
 
 from __future__ import annotations
 
+import gc
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import cache, partial
 from typing import Any
@@ -15,6 +16,7 @@ import torch
 from torch.amp.grad_scaler import GradScaler
 from torch.distributed.tensor import DTensor
 from torch.nn import Module
+from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 from torch.utils.data import DataLoader
 
@@ -52,14 +54,14 @@ def expand_parts(given: Mapping[str, Any]) -> dict[str, Any]:
     name "model" if that is free, because an export takes that part by default.
     """
     parts = {name: _unwrap(part) for name, part in given.items()}
-    known_ids = set(map(id, parts.values()))
+    known_ids = set(map(_identify, parts.values()))
     holders = list(given.items())
     for holder_name, holder in holders:  # it grows, because a member may be a composite too
         for key, wrapped in _list_members(holder):
             member = _unwrap(wrapped)
-            if id(member) in known_ids:
+            if _identify(member) in known_ids:
                 continue
-            known_ids.add(id(member))
+            known_ids.add(_identify(member))
             is_first_model = isinstance(member, Module) and "model" not in parts
             name = "model" if is_first_model else f"{holder_name}.{key}"
             parts[name] = member
@@ -68,11 +70,16 @@ def expand_parts(given: Mapping[str, Any]) -> dict[str, Any]:
     return dict(sorted(parts.items(), key=lambda item: is_dcp_holder(item[1])))
 
 
+def _identify(part: Any) -> int:
+    """Return an id that a module shares with its compiled form."""
+    return id(unwrap_compiled(part) if isinstance(part, Module) else part)
+
+
 def _list_members(part: Any) -> Iterable[tuple[str, Any]]:
     if isinstance_by_name(part, _ACCELERATOR):
         ACCELERATOR_PARTS.check(Accelerator=part)
         prepared = {
-            "models": part._models,
+            "models": _add_ddp_wrappers(part._models),
             "optimizers": part._optimizers,  # each brings its gradient scaler along
             "schedulers": part._schedulers,
             "loaders": part._dataloaders,
@@ -84,6 +91,16 @@ def _list_members(part: Any) -> Iterable[tuple[str, Any]]:
     if is_dcp_holder(part):
         return _find_leaves(vars(part), _is_trained)
     return _find_leaves(part, _is_stateful) if is_tree(part) else ()
+
+
+def _add_ddp_wrappers(models: list[Module]) -> list[Module]:
+    """Return each model's DDP wrapper, if it has one. An Accelerator keeps no reference to it."""
+    ddp_by_model = {
+        id(getattr(each, "module", None)): each
+        for each in gc.get_objects()
+        if issubclass(type(each), DistributedDataParallel)
+    }
+    return [ddp_by_model.get(id(model), model) for model in models]
 
 
 def _find_leaves(tree: Any, is_wanted: Callable[[Any], bool]) -> Iterator[tuple[str, Any]]:
@@ -144,12 +161,14 @@ class _AccumulationCount:
 
 def capture_rest(part: Any, parts: Iterable[Any]) -> Any:
     """Return a part's state without what its members save, and with nodes for its DTensors."""
-    part_ids = set(map(id, parts))
+    part_ids = set(map(_identify, parts))
     addresses = set(map(_locate, _list_held_tensors(part, part_ids) if is_dcp_holder(part) else ()))
 
     def convert(leaf: Any) -> Any:
         if not isinstance(leaf, torch.Tensor):
-            is_member = id(_unwrap(leaf)) in part_ids and _is_stateful(leaf) and is_tree(part)
+            is_member = (
+                _identify(_unwrap(leaf)) in part_ids and _is_stateful(leaf) and is_tree(part)
+            )
             return {HELD: None} if is_member else leaf
         if addresses and _locate(leaf) in addresses:
             return {HELD: None}
@@ -166,7 +185,7 @@ def _list_held_tensors(holder: Any, part_ids: set[int]) -> list[torch.Tensor]:
     states = [
         member.state_dict() if isinstance(member, Module) else list(member.state.values())
         for _, member in _list_members(holder)
-        if id(member) in part_ids and not isinstance(member, GradScaler)
+        if _identify(member) in part_ids and not isinstance(member, GradScaler)
     ]
     return [leaf for _, leaf in iter_leaves(states) if isinstance(leaf, torch.Tensor)]
 

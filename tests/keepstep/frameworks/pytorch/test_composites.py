@@ -52,6 +52,7 @@ def test_a_stateful_resumes_exactly(warm_trainers: WarmLauncher, shm: Path, opti
         ("fabric", 2, 9, 9),
         pytest.param("accelerate", 1, 11, 9, marks=exhaustive, id="accelerate repeats the end of an epoch"),
         pytest.param("fabric", 1, 11, 9, marks=exhaustive, id="fabric repeats the end of an epoch"),
+        pytest.param("accelerate", 3, 7, 7, marks=exhaustive, id="three ranks need the order of DDP's buckets"),
         pytest.param("accelerate workers", 1, 9, 9, marks=exhaustive),
         pytest.param("fabric workers", 2, 9, 9, marks=exhaustive),
         pytest.param("fabric scaler attributes", 1, 7, 7, marks=exhaustive),
@@ -65,6 +66,7 @@ def test_a_prepared_loop_resumes_exactly(
     undisturbed = warm_trainers.run(None, ranks, program, [0] * ranks)
     resumed = resume_after_kill(warm_trainers, shm, ranks, program, step, saved_step)
     assert resumed[0]["start="] == str(saved_step)
+    assert ranks == 1 or resumed[0]["model="] == "DistributedDataParallel"
     assert digests(resumed) == digests(undisturbed)
 
 
