@@ -59,9 +59,14 @@ optimizer = get_megatron_optimizer(OptimizerConfig(lr=0.01, use_distributed_opti
 generator = torch.Generator().manual_seed(dist.get_rank())
 last_step = 0
 if options.load:
+    adam = optimizer.optimizer  # PyTorch's, because Transformer Engine is missing. Megatron-Core cannot load into an empty one
+    for weight in (weight for group in adam.param_groups for weight in group["params"]):
+        adam.state[weight] = {"step": torch.zeros(()), "exp_avg": torch.zeros_like(weight), "exp_avg_sq": torch.zeros_like(weight)}
     state = dist_checkpointing.load(sharded_state(0, is_loading=True), Path(options.load).parent)
     network.load_state_dict(state["model"])
     optimizer.load_state_dict(state["optimizer"])
+    for moments in adam.state.values():
+        moments["step"] = moments["step"].clone()  # it gives all weights one counter, which each of them would advance
     if not options.forget_generator:
         generator.set_state(state["generator"])
     last_step = state["step"]
