@@ -15,7 +15,8 @@ from tests.keepstep.conftest import shm, warm_trainers  # noqa: F401
 pytestmark = pytest.mark.slow
 
 COMMANDS = sorted({case.command for case in list_cases(is_full=True, state_bytes=MIN_LAYER_BYTES)})
-LORA = "llama.py --lora"
+NEED_PEFT = ["llama.py --lora", "llama.py --lora --quantize"]
+NEEDS_GPU = "gpt.py --fp8"
 PYTHON_WITH_PEFT = Path(f"{sys.prefix}-newest/bin/python")
 
 
@@ -31,7 +32,7 @@ def list_steps(log):
 @pytest.mark.parametrize(
     ("command", "previous_fault"),
     [
-        *((command, "forget data") for command in COMMANDS if command != LORA),
+        *((command, "forget data") for command in COMMANDS if command not in (*NEED_PEFT, NEEDS_GPU)),
         ("gpt.py", "forget optimizer"),
         ("resnet.py", "forget optimizer"),
     ],
@@ -43,7 +44,9 @@ def test_a_script_reports_its_steps(warm_trainers, shm, command, previous_fault)
 
 
 @pytest.mark.skipif(not PYTHON_WITH_PEFT.exists(), reason="`make .venv-newest/.stacks` installs peft")
-def test_the_script_with_lora_reports_its_steps(tmp_path):
-    command = [PYTHON_WITH_PEFT, SCRIPTS / "llama.py", "--lora"]
-    log = subprocess.check_output(command, env=os.environ | plan_two_steps("kill"), cwd=tmp_path, text=True)
+@pytest.mark.parametrize("command", NEED_PEFT)
+def test_the_script_with_lora_reports_its_steps(tmp_path, command):
+    script, *options = command.split()
+    env = os.environ | plan_two_steps("kill") | {"HF_HUB_OFFLINE": "1"}
+    log = subprocess.check_output([PYTHON_WITH_PEFT, SCRIPTS / script, *options], env=env, cwd=tmp_path, text=True)
     assert list_steps(log) == [1, 2]
