@@ -27,10 +27,12 @@ from torch.optim.optimizer import (
 )
 
 from keepstep.common.protection_reports import require_protection
+from keepstep.common.stopwatch import DATA_WAIT, StepStopwatch
 from keepstep.common.training_exit import watch_training
+from keepstep.frameworks.pytorch.loaders.timing import time_loaders
 from keepstep.frameworks.pytorch.own_resume import UpdateWatch
 from keepstep.patches.patch import PatchMismatch
-from keepstep.patches.pytorch import STEP_COUNTING
+from keepstep.patches.pytorch import DATA_TIMING, STEP_COUNTING
 from keepstep.protocol.node_files import NodeFiles
 from keepstep.protocol.rank_config import read_environment
 from keepstep.protocol.report import NEVER_RESTORES
@@ -271,6 +273,10 @@ class _StepPublisher:
         self._between_steps_s = earlier.between_steps if earlier else 0.0
         self._recent_step_times_s: deque[float] = deque(maxlen=15)
         self._last_step_time: float | None = None
+        self._data_wait_s = (earlier.data_wait or 0.0) if earlier else 0.0
+        self._stopwatch = StepStopwatch()  # only for the wait for data
+        self._stopwatch.reset(earlier)
+        DATA_TIMING.attempt(time_loaders, self._stopwatch, contextlib.ExitStack())
 
     def follow_count(self, number: int | None) -> None:
         """Take over a new lead's own count, at the update that it has just made."""
@@ -282,25 +288,30 @@ class _StepPublisher:
         if self._next_number:
             self._next_number += 1
         now = time.perf_counter()
+        data_wait_s = self._stopwatch.finish_step()[DATA_WAIT]  # NaN until a loader has been read
         if self._last_step_time is not None:
             elapsed_s = now - self._last_step_time
-            self._recent_step_times_s.append(elapsed_s)
+            # Slow workers deliver in bursts, and those waits must not look like other work.
+            waited_s = 0.0 if math.isnan(data_wait_s) else data_wait_s - self._data_wait_s
+            self._data_wait_s += waited_s
+            work_s = elapsed_s - waited_s
+            self._recent_step_times_s.append(work_s)
             # A step that is long both in seconds and compared with the recent ones has included
             # other work. Book its excess as time between steps.
-            if elapsed_s > PAUSE_S:
+            if work_s > PAUSE_S:
                 usual_s = statistics.median_low(self._recent_step_times_s)
-                if elapsed_s > PAUSE_FACTOR * usual_s:
-                    self._between_steps_s += elapsed_s - usual_s
+                if work_s > PAUSE_FACTOR * usual_s:
+                    self._between_steps_s += work_s - usual_s
             # The step may advance by several at once, when another update takes over as the lead.
             self._timed_steps += step - self.status_page.step
             self._seconds += elapsed_s
         self._last_step_time = now
         # The page expects all fields of StepTimes, in their order. Only ``run.step`` measures the
-        # waits for data and communication (NaN here), and checkpoints and compiling (0 here).
+        # wait for communication (NaN here), and checkpoints and compiling (0 here).
         totals = (
             self._timed_steps,
             self._seconds,
-            math.nan,
+            data_wait_s,
             math.nan,
             0.0,
             self._between_steps_s,

@@ -16,17 +16,16 @@ change how gradients are summed, and a model can have only one.
 from __future__ import annotations
 
 import contextlib
-import sys
 from collections import deque
 from collections.abc import Callable
-from functools import partial
 from time import perf_counter
 from typing import Any
 
 import torch
 from torch.nn.parallel import DistributedDataParallel
 
-from keepstep.common.stopwatch import COMMUNICATION, DATA_WAIT, STOPWATCH
+from keepstep.common.stopwatch import COMMUNICATION, STOPWATCH
+from keepstep.frameworks.pytorch.loaders.timing import time_loaders
 from keepstep.frameworks.pytorch.state.fsdp import fsdp_groups, is_sharded_over_all
 from keepstep.frameworks.pytorch.wrappers import find_ddp_modules, list_modules
 from keepstep.patches.pytorch import DATA_TIMING, DDP_TIMING, FSDP_TIMING
@@ -116,7 +115,7 @@ class TimingHooks:
         This replaces earlier hooks.
         """
         self.close()
-        DATA_TIMING.attempt(self._watch_loaders)
+        DATA_TIMING.attempt(time_loaders, STOPWATCH, self._hooks)
         modules = [ddp for ddp in find_ddp_modules(parts).values() if ddp.process_group.size() > 1]
         if modules:
             DDP_TIMING.attempt(self._watch_ddp, modules)
@@ -124,19 +123,6 @@ class TimingHooks:
 
     def close(self) -> None:
         self._hooks.close()
-
-    def _watch_loaders(self) -> None:
-        """Count the time in each DataLoader's ``__iter__`` and ``__next__`` as waiting for data."""
-        module = torch.utils.data.dataloader
-        timed = partial(STOPWATCH.timed, DATA_WAIT)
-        DATA_TIMING.check(dataloader=module)
-        self._hooks.push(DATA_TIMING.decorate(module._BaseDataLoaderIter, __next__=timed))
-        stateful = getattr(
-            sys.modules.get("torchdata.stateful_dataloader"), "StatefulDataLoader", None
-        )
-        for loader_class in filter(None, (module.DataLoader, stateful)):
-            # ``__iter__`` starts the workers, by default in each epoch.
-            self._hooks.push(DATA_TIMING.decorate(loader_class, __iter__=timed))
 
     def _watch_ddp(self, modules: list[DistributedDataParallel]) -> None:
         """Time DDP's broadcast of buffers, and its wait for gradients after each backward pass."""

@@ -38,7 +38,14 @@ if style == "calls":
     import keepstep
 
     keepstep.start()
-for step in range(5):
+
+
+def collate_in_bursts(steps):
+    time.sleep(1.1 if steps == [3] else 0)
+    return steps[0]
+
+
+for step in torch.utils.data.DataLoader(range(5), collate_fn=collate_in_bursts) if style == "waits-for-data" else range(5):
     if (style, step) in (("loads", 0), ("loads-late", 3)):
         load()
     if (style, step) == ("rounds", 2):

@@ -46,6 +46,12 @@ def test_an_evaluation_is_work_between_steps(warm: WarmLauncher, shm: Path) -> N
     assert (times.steps, times.data_wait, times.between_steps > 1) == (4, None, True)
 
 
+def test_a_slow_batch_is_a_wait_for_data(warm: WarmLauncher, shm: Path) -> None:
+    times = run_and_watch(warm, shm, "waits-for-data").report.times
+    assert times.data_wait > 1
+    assert times.between_steps == 0
+
+
 def test_counted_steps_vanish_when_the_script_calls_start(warm: WarmLauncher, shm: Path) -> None:
     rank = run_and_watch(warm, shm, "two")
     rank.status_page.attach()
