@@ -47,7 +47,7 @@ from orchestrator.scheduling.rules.end_time import estimated_end, steps_per_seco
 from orchestrator.use_cases import UseCases
 from workers.contract.health import Condition, Usage
 from workers.contract.messages import Bucket, Incident, NodePlace, Origin, RankReport
-from workers.policy.diagnosis.incidents import describe_doubt
+from workers.policy.diagnosis.incidents import describe_doubt, is_doubt
 from workers.policy.diagnosis.verdict import has_failed
 from workers.policy.model.causes import publish_cause
 
@@ -239,14 +239,19 @@ def serialize_incident(
     ``warnings``: all those of the job.
     """
     incident_warnings = select_incident_warnings(incident, warnings)
-    # If the incident has warnings, its message ends with "the resume may be wrong: see ...".
-    doubt = describe_doubt(warning.reason for warning in incident_warnings)
+    doubts = [one for one in incident_warnings if is_doubt(one.reason, incident.verification)]
+    caveat = describe_doubt((one.reason for one in incident_warnings), incident.verification)
+    # A resume without doubts shows no warnings, so its verification points to them.
+    detail = incident.verification_detail
+    if caveat and not doubts:
+        detail = join_sentences(detail, caveat)
     return copy_fields(
         schemas.Incident,
         incident,
         cause=publish_cause(incident.cause),
-        warnings=[serialize_event(warning) for warning in incident_warnings],
-        message=join_sentences(incident.message, doubt),
+        warnings=[serialize_event(warning) for warning in doubts],
+        message=join_sentences(incident.message, caveat),
+        verification_detail=detail,
         stacks={str(rank): stack for rank, stack in incident.stacks.items()},
         advice=advise_on_recovery(incident),
         cost=cost,

@@ -78,7 +78,9 @@ class Incident(_Blame):
     verification_detail: str
     """What was compared, which part differs first, or why the resume is unverified."""
     warnings: list[Event]
-    """The job's warnings that say that this resume may be wrong. `message` names them too."""
+    """The job's warnings that say that this resume may be wrong. `message` names them too, and
+    those about state that a matching step did not use.
+    """
     restored_from: Source
     """Where the training state was restored from."""
     phases_ms: dict[str, float]

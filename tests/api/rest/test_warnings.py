@@ -66,3 +66,15 @@ def test_a_differing_resume_puts_the_incident_before_it_in_doubt(server: Running
     with write_transaction(server.control.store._engine) as connection:
         connection.execute(update(INCIDENTS).filter_by(job_id=job, generation=1).values(verdict))
     assert [incident["warnings"] for incident in Client().incidents(job)] == [Client().get(job)["warnings"][:1], []]
+
+
+def test_an_incident_with_a_matching_step_names_a_warning_about_state_without_doubt(server: Running) -> None:
+    job = store_succeeded_job(server, ("StateNotSaved", WARNING, 0)).id
+    with write_transaction(server.control.store._engine) as connection:
+        connection.execute(update(INCIDENTS).filter_by(job_id=job, generation=1).values(verification=Verification.EXACT))
+        connection.execute(update(INCIDENTS).filter_by(job_id=job, generation=2).values(verification=Verification.UNVERIFIED))
+    matched, unchecked = Client().incidents(job)
+    assert matched["warnings"] == []
+    assert matched["message"].endswith("KeepStep has warned about state that the checked step did not use: see StateNotSaved.")
+    assert not missing_parts(page_text(server, f"{job}/incidents/1/1"), "lost 3 steps", "see StateNotSaved")
+    assert unchecked["message"].endswith("The resume may be wrong: see StateNotSaved.")

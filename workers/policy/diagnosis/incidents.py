@@ -24,6 +24,9 @@ from workers.policy.model.group import KEPT_INCIDENTS, Group
 from workers.policy.model.group_state import RecoveryProgress
 from workers.policy.model.observation import GroupObservation
 
+# They guess that a restart gets other state. A step that matches did not use that state.
+_STATE_WARNINGS = (EventReason.STATE_NOT_SAVED, EventReason.STATE_CHANGED)
+_UNUSED_STATE = "KeepStep has warned about state that the checked step did not use"
 _SOURCES = {
     Source.MEMORY: "from memory",
     Source.PEER: "from other nodes' memory",
@@ -232,10 +235,20 @@ def count_lost_steps(group: Group, restore: RestoreOrder) -> Group:
     return _replace_incidents(group, resume_outage(outage, restore.step, restore.source))
 
 
-def describe_doubt(reasons: Iterable[str]) -> str:
-    """Return a clause that points to the warnings with these reasons, or "" if there are none."""
-    names = ", ".join(dict.fromkeys(reasons))
-    return f"the resume may be wrong: see {names}" if names else ""
+def is_doubt(reason: str, verification: Verification | None) -> bool:
+    """Return whether a warning still puts a resume in doubt, given the result of its check."""
+    return not (verification and verification.has_passed and reason in _STATE_WARNINGS)
+
+
+def describe_doubt(reasons: Iterable[str], verification: Verification | None = None) -> str:
+    """Return sentences that point to the warnings with these reasons, or "" if there are none."""
+    unique = dict.fromkeys(reasons)
+    doubts = ", ".join(reason for reason in unique if is_doubt(reason, verification))
+    unused = ", ".join(reason for reason in unique if not is_doubt(reason, verification))
+    return join_sentences(
+        doubts and f"the resume may be wrong: see {doubts}",
+        unused and f"{_UNUSED_STATE}: see {unused}",
+    )
 
 
 def describe_resume(step: int | None, source: Source) -> str:
@@ -262,12 +275,12 @@ def describe_recovery(
     if verification is Verification.DIFFERS:
         doubts = (EventReason.RESUME_DIFFERS, *doubts)
     if last.lost_steps is None:
-        return join_sentences(resume, describe_doubt(doubts))
+        return join_sentences(resume, describe_doubt(doubts, verification))
     lost_steps = sum(each.lost_steps or 0 for each in outage)
     cost = f"repeated {at_least}{format_quantity(lost_steps, 'step')}"
     if verification and verification.has_passed:
         cost += "; the checked step matched"
-    return join_sentences(resume, cost, describe_doubt(doubts))
+    return join_sentences(resume, cost, describe_doubt(doubts, verification))
 
 
 def close_incident(incident: Incident, at: float) -> Incident:

@@ -14,7 +14,7 @@ from keepstep.protocol.sanitizing import quote_job_text
 from keepstep.protocol.verification import Verification
 from workers.contract.messages import FailureClass, Outcome, RankReport
 from workers.contract.protection import Rehearsal
-from workers.policy.diagnosis.incidents import describe_resume
+from workers.policy.diagnosis.incidents import describe_doubt, describe_resume
 from workers.policy.diagnosis.protection import (
     DECLARED,
     SNAPSHOTS,
@@ -60,10 +60,11 @@ def judge_restart(group: Group, observation: GroupObservation) -> RestartResult 
     detail = quote_job_text(resume.verification_detail)
     if group.restore.source is Source.NONE:
         return _judge_own_resume(group, observation, resume.verification, detail)
-    text = f"The job {describe_resume(group.restore.step, group.restore.source)}. {detail}"
-    if doubts := group.event_log.doubts:  # they name state that one step may not read
-        advice = f"Later steps may still differ: see the warning {doubts[0]}"
-        return RestartResult(Verification.UNVERIFIED, join_sentences(text, advice), True)
+    text = join_sentences(
+        f"The job {describe_resume(group.restore.step, group.restore.source)}",
+        detail,
+        describe_doubt(group.event_log.doubts, resume.verification),
+    )
     return RestartResult(resume.verification, text, resume.verification is not Verification.DIFFERS)
 
 

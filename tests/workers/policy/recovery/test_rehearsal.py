@@ -106,9 +106,11 @@ def test_the_verdict_is_reported_once() -> None:
     assert [event.reason for event in decide(group, ranks_with_snapshot()).group.event_log.events] == [EventReason.REHEARSED]
 
 
-def test_unsaved_state_leaves_a_matching_step_in_doubt() -> None:
+def test_a_matching_step_keeps_its_verdict_beside_a_warning_about_unsaved_state() -> None:
     group = replace(RESUMED, resumes=(ResumeResult(GENERATION, Verification.EXACT),)).with_event(NOW, EventReason.STATE_NOT_SAVED, "ema")
-    assert verdict_of(decide(group, ranks_with_snapshot())) is Verification.UNVERIFIED
+    rehearsal = decide(group, ranks_with_snapshot()).group.protection.rehearsal
+    assert rehearsal.verdict is Verification.EXACT
+    assert rehearsal.message.endswith("warned about state that the checked step did not use: see StateNotSaved.")
 
 
 @pytest.mark.parametrize("reason", [EventReason.RESUME_DIFFERS, EventReason.STARTED_OVER, EventReason.LOOP_STARTS_OVER])
