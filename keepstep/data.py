@@ -171,7 +171,9 @@ class Batches:
             self._advance()
             # Check it for each batch: ``run.restore`` may set it while this generator waits.
             if self.keepstep_position:
-                self.keepstep_position.hand_out()
+                # Equal indices do not show that the samples were equal.
+                is_indices = isinstance(self._data, int) and isinstance(batch, np.ndarray)
+                self.keepstep_position.hand_out(None if is_indices else batch)
             else:
                 self._batches_before_counting += 1
             yield batch

@@ -124,6 +124,7 @@ class LoaderPosition(ABC):
         self.warn = warn
         self.depth = 0  # batches that have reached the training thread, but wait at a step's end
         self.handed_out = 0
+        self.last_batch: Any = None  # that training has received in this step, or in the last one
         self._received = 0  # the newest batch that has reached the training thread
         self._received_at_last_step = 0
         self._used_at_last_step = 0
@@ -196,21 +197,22 @@ class LoaderPosition(ABC):
         if threading.get_ident() != self._training_thread:
             self._fetching_thread = threading.get_ident()
 
-    def hand_out(self) -> None:
+    def hand_out(self, batch: Any) -> None:
         """Count a batch. Call it in the thread that fetches."""
         self.begin_fetch()
         self.handed_out += 1
         # A fork counts in its own copy of this position, which the rank never sees.
         if os.getpid() != self._pid:
             self.warn(OTHER_PROCESS_WARNING)
-        self.receive(self.handed_out)
+        self.receive(self.handed_out, batch)
 
-    def receive(self, number: int) -> None:
+    def receive(self, number: int, batch: Any) -> None:
         """Note that batch ``number`` has reached the calling thread."""
         if _this_thread.newest_batches is not None:
             _this_thread.newest_batches[self] = number
             return
         self._received = number
+        self.last_batch = batch
         self._has_foreign_thread |= threading.get_ident() != self._training_thread
 
     def end_pass(self) -> None:
@@ -256,6 +258,8 @@ class LoaderPosition(ABC):
         else:
             self.only_whole_passes = False
             self.batches_per_step = max(1, used - self._used_at_last_step)
+        if received == self._received_at_last_step:
+            self.last_batch = None
         self._used_at_last_step = used
         self._received_at_last_step = received
         if self._has_foreign_thread and not self.only_whole_passes:
@@ -330,7 +334,7 @@ def _read_in_thread(batches: Iterable[Any], count: int) -> Iterator[Any]:
             if isinstance(item, BaseException):
                 raise item
             for position, number in item.newest_batches.items():
-                position.receive(number)
+                position.receive(number, item.batch)
             yield item.batch
     finally:
         is_closed.set()

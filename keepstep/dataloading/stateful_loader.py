@@ -158,7 +158,7 @@ class StatefulPosition(LoaderPosition):
             raise
         if self.may_lag:
             self._remember_state(self.handed_out + 1, self._copy_state(iterator))
-        self.hand_out()
+        self.hand_out(batch)
         return batch
 
 

@@ -18,12 +18,14 @@ from keepstep.dataloading.position import (
     EpochEndTracker,
     LoaderPosition,
     find_position,
+    has_length,
     holds_inexact_stream,
 )
 from keepstep.dataloading.stateful_loader import StatefulPosition, follow_stateful_loader
 from keepstep.state.arrays import isinstance_by_name
 
 PREFETCHING = "prefetching"  # a snapshot holds ``DataPositions.state_dict`` under this name
+_TRAINER_POSITION = "keepstep.frameworks.pytorch.loaders.replay.DataPosition"
 INEXACT_STREAM_WARNING = (
     "{name} saves the state_dict of a streaming dataset, which leaves out buffered samples, "
     "so a restart may skip or repeat some. "
@@ -108,6 +110,19 @@ class DataPositions:
         for position in self._positions.values():
             position.step_finished()
         self.epoch_ends.step_finished()
+
+    def list_last_batches(self, parts: Mapping[str, Any]) -> Iterator[tuple[str, Any, int]]:
+        """Yield (name, last batch, samples or 0) for each loader that the last step has read."""
+        for name, loader in self._loaders:
+            if name in self._positions and self._positions[name].last_batch is not None:
+                dataset = getattr(loader, "dataset", ())
+                # The length of a stream may be a guess, or may read all of it.
+                is_stream = isinstance_by_name(dataset, "torch.utils.data.IterableDataset")
+                length = len(dataset) if not is_stream and has_length(dataset) else 0
+                yield name, self._positions[name].last_batch, length
+        for part in parts.values():
+            if isinstance_by_name(part, _TRAINER_POSITION):
+                yield "data", part.last_batch_sample, part.sample_count
 
     def changed_since_step(self) -> bool:
         return any(position.is_inside_step() for position in self._positions.values())

@@ -46,6 +46,25 @@ class Verification(StrEnum):
         return self in (Verification.EXACT, Verification.CLOSE)
 
 
+class DifferenceCause(StrEnum):
+    """What a sample can show about why a step differs. Each may be an effect of an earlier one."""
+
+    DATA_LENGTH = "data_length"
+    OPTIMIZER = "optimizer"
+    RATE = "rate"
+    MODE = "mode"
+    GENERATOR = "generator"
+    BATCH = "batch"
+
+
+@dataclass(frozen=True)
+class Explanation:
+    """The first cause whose evidence differs, and those whose evidence is equal."""
+
+    cause: DifferenceCause | None = None
+    ruled_out: Annotated[tuple[DifferenceCause, ...], ValueLimits(len(DifferenceCause))] = ()
+
+
 @dataclass(frozen=True)
 class StepVerdict:
     """The result of verifying the resume of ``generation``.
@@ -60,6 +79,7 @@ class StepVerdict:
     verification: Verification
     step: int | None
     detail: Annotated[str, ValueLimits(MAX_DETAIL)]
+    explanation: Explanation = Explanation()
 
 
 @dataclass(frozen=True)
@@ -147,7 +167,9 @@ def write_sketch(shm: Path, rank: int, slot: int, sketch: SketchFile) -> None:
 
 def write_verdict(shm: Path, rank: int, verdict: StepVerdict) -> None:
     with contextlib.suppress(OSError):  # then the coordinator reports that there is none
-        write_atomically(NodeFiles(shm).verification(rank), json.dumps(vars(verdict)).encode())
+        write_atomically(
+            NodeFiles(shm).verification(rank), json.dumps(verdict, default=vars).encode()
+        )
 
 
 def read_verdict(shm: Path, rank: int, generation: int) -> StepVerdict | None:

@@ -31,6 +31,7 @@ from keepstep.protocol.verification import (
     MAX_DETAIL,
     OTHER_SIZE,
     RANK_SLOTS,
+    Explanation,
     SketchFile,
     SketchHeader,
     StepVerdict,
@@ -41,6 +42,7 @@ from keepstep.protocol.verification import (
     write_sketch,
     write_verdict,
 )
+from keepstep.run.evidence import select_evidence
 from keepstep.snapshot.sampling import LateSample, select_from_state
 from keepstep.snapshot.sketch import (
     LeafSelector,
@@ -323,7 +325,8 @@ class ResumeVerifier:
     def _take_sample(self, metrics: Mapping[str, Any]) -> LateSample:
         """Return the sample of the current step, and take it unless that has happened.
 
-        Besides values of the state, it holds some of the step's ``metrics`` as hints.
+        Besides values of the state, it holds some of the step's ``metrics`` as hints, and its
+        evidence.
         """
         if self._current_sample is None:
             try:
@@ -337,6 +340,10 @@ class ResumeVerifier:
                 )
                 # The state's structure may have changed, so choose the sampled values again.
                 self.forget_selections()
+            if self._is_active:
+                with contextlib.suppress(Exception):  # an unusual batch must not cost the verdict
+                    evidence = select_evidence(self._training, self._framework.random_state())
+                    self._current_sample.extend(LateSample(evidence))
             self._sampled_at = time.monotonic()
             self._samples_to_check_for_nan.append((self._training.job_steps, self._current_sample))
         return self._current_sample
@@ -444,23 +451,34 @@ class ResumeVerifier:
         try:
             before, rest = unpack_sample(sketch.body)
             after, _ = unpack_sample(rest)
-            verification, detail = compare_step(
+            verification, detail, explanation = compare_step(
                 before, after, repeated.wait(), updates, self._framework.has_tuned_kernels()
             )
         except (ValueError, TypeError, LookupError):
             verification = Verification.UNVERIFIED
             detail = "has a sketch that cannot be read"
+            explanation = None
         # Store the result in the sketch for later restarts. UNVERIFIED replaces no earlier result.
         if verification is not Verification.UNVERIFIED or self._last_verification is None:
             self._last_verification = verification
             header = replace(sketch.header, last_verification=verification)
             self._write_to_slot(replace(sketch, header=header), kept_steps=())
-        self._publish_verdict(verification, step, f"Step {step} {detail}")
+        self._publish_verdict(verification, step, f"Step {step} {detail}", explanation)
 
-    def _publish_verdict(self, verification: Verification, step: int | None, detail: str) -> None:
+    def _publish_verdict(
+        self,
+        verification: Verification,
+        step: int | None,
+        detail: str,
+        explanation: Explanation | None = None,
+    ) -> None:
         assert self._config.shm is not None
         self.verdict = StepVerdict(
-            self._place.generation, verification, step, cut_text(detail, MAX_DETAIL)
+            self._place.generation,
+            verification,
+            step,
+            cut_text(detail, MAX_DETAIL),
+            explanation or Explanation(),
         )
         write_verdict(self._config.shm, self._place.rank, self.verdict)
 

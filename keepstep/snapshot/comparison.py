@@ -7,6 +7,7 @@ coarse type changes neither sum, so this also works for bfloat16. It would infla
 A *sample* has a *reading* of a few elements for each value, by path. The reading's kind says what a
 difference proves. WEIGHT and ARRAY are the major arrays, and a MINOR array may be all rounding
 noise. A RATE is a learning rate. A NUMBER of a part or a HINT, which is a metric, may be a time.
+The other kinds are *evidence*, which only explains a verdict.
 
 A distance's ``beyond_resolution`` is the share that the spacing of the float type cannot explain.
 Its ``trimmed`` leaves out the elements that differ most, and exists only for major arrays with many
@@ -22,7 +23,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from keepstep.protocol.verification import Verification
+from keepstep.protocol.verification import DifferenceCause, Explanation, Verification
 from keepstep.snapshot.sketch import (
     ReadingKind,
     SampleReading,
@@ -40,6 +41,17 @@ MOST_UPDATES = 16  # in one step; more may amplify rounding to any distance
 MAX_NAMED = 4  # values in one sentence
 _ARRAY_KINDS = (ReadingKind.WEIGHT, ReadingKind.ARRAY, ReadingKind.MINOR)
 _MAYBE_TIMES = (ReadingKind.NUMBER, ReadingKind.HINT)
+_DECIDING_KINDS = (*_ARRAY_KINDS, ReadingKind.RATE)
+_CAUSE_WORDS = {
+    DifferenceCause.OPTIMIZER: "another state of the optimizer",
+    DifferenceCause.RATE: "another learning rate",
+    DifferenceCause.DATA_LENGTH: "another length of the data",
+    DifferenceCause.MODE: "modules in another mode",
+    DifferenceCause.GENERATOR: "other random numbers",
+    DifferenceCause.BATCH: "another batch",
+}
+_LOSS = "metric loss"
+_SHOWN_BY_LOSS = (DifferenceCause.DATA_LENGTH, DifferenceCause.MODE, DifferenceCause.BATCH)
 
 
 class ValueDistance(NamedTuple):
@@ -67,6 +79,7 @@ class StepComparison(NamedTuple):
 
     verification: Verification
     detail: str
+    explanation: Explanation = Explanation()
 
 
 def compare_step(
@@ -95,8 +108,8 @@ def compare_step(
 
     # Numbers and hints may be times. So hints never decide, and numbers only without arrays.
     has_arrays = any(distance.kind in _ARRAY_KINDS for distance in distances)
-    ignored_kinds = _MAYBE_TIMES if has_arrays else (ReadingKind.HINT,)
-    deciding = [distance for distance in distances if distance.kind not in ignored_kinds]
+    kinds = _DECIDING_KINDS if has_arrays else (*_DECIDING_KINDS, ReadingKind.NUMBER)
+    deciding = [distance for distance in distances if distance.kind in kinds]
     verification, decisive = judge_distances(deciding)
     other_paths = _find_other_differences(distances, verification, decisive)
     others = ", ".join(_describe_values(path, first, repeated) for path in other_paths)
@@ -112,14 +125,51 @@ def compare_step(
             detail = f"differs in {decisive.path}, but {excuse}"
             return StepComparison(Verification.UNVERIFIED, detail)
 
-    detail = _describe_result(verification, decisive, first, repeated)
+    evidence, ruled_out = _weigh_evidence(distances)
+    circumstances = _describe_evidence(evidence, decisive, first, repeated)
+    detail = _describe_result(verification, decisive, first, repeated, circumstances)
     if verification.has_passed:
         detail += _describe_scope([distance.path for distance in deciding], before, first)
         if others:
             detail += f". These values differ, as times would: {others}"
-    elif others:
+        return StepComparison(verification, detail)
+    if others:
         detail += f". Also different: {others}"
-    return StepComparison(verification, detail)
+    return StepComparison(verification, detail, Explanation(next(iter(evidence), None), ruled_out))
+
+
+def _weigh_evidence(
+    distances: list[ValueDistance],
+) -> tuple[dict[DifferenceCause, str], tuple[DifferenceCause, ...]]:
+    """Return a path that differs for each cause that has one, and the causes that are ruled out."""
+    has_equal_loss = any(distance.path == _LOSS and distance.is_equal for distance in distances)
+    evidence = {}
+    ruled_out = []
+    for cause in DifferenceCause:
+        readings = [distance for distance in distances if distance.kind.name == cause.name]
+        differing = [distance.path for distance in readings if distance.beyond_resolution]
+        if differing:
+            evidence[cause] = differing[0]
+        elif readings or (has_equal_loss and cause in _SHOWN_BY_LOSS):
+            ruled_out.append(cause)
+    return evidence, tuple(ruled_out)
+
+
+def _describe_evidence(
+    evidence: dict[DifferenceCause, str],
+    decisive: ValueDistance | None,
+    first: StateSample,
+    repeated: StateSample,
+) -> str:
+    """Return words such as ", with another batch in data/batch/0". Empty without evidence."""
+    phrases = []
+    for cause, path in evidence.items():
+        # The values of a batch or a digest tell a reader nothing.
+        is_opaque = cause in (DifferenceCause.GENERATOR, DifferenceCause.BATCH)
+        place = path if is_opaque else _describe_values(path, first, repeated)
+        is_named_later = decisive is not None and decisive.path == path
+        phrases.append(_CAUSE_WORDS[cause] + ("" if is_named_later else f" in {place}"))
+    return f", with {', and '.join(phrases)}" if phrases else ""
 
 
 def _find_excuse(
@@ -280,7 +330,11 @@ def _divide_sums(numerators: Any, denominators: Any) -> float:
 
 
 def _describe_result(
-    result: Verification, decisive: ValueDistance | None, first: StateSample, repeated: StateSample
+    result: Verification,
+    decisive: ValueDistance | None,
+    first: StateSample,
+    repeated: StateSample,
+    circumstances: str,
 ) -> str:
     """Return the verdict in words that continue a sentence about the step."""
     if decisive is None:
@@ -295,10 +349,11 @@ def _describe_result(
     if np.size(first[decisive.path].values) > 1 and 0 < share < math.inf:
         value += f", by {share * 100:.1f} % of its update"
     if result is Verification.UNVERIFIED:
-        return f"differs in {value}. That may be rounding or a small fault"
-    if decisive.kind is ReadingKind.RATE:
-        value += ". If your script sets the rate right after run.restore, set it before instead"
-    return f"had another result than before the restart. The first part that differs is {value}"
+        return f"differs in {value}{circumstances}. That may be rounding or a small fault"
+    return (
+        f"had another result than before the restart{circumstances}. "
+        f"The first part that differs is {value}"
+    )
 
 
 def _describe_scope(paths: list[str], before: StateSample, first: StateSample) -> str:

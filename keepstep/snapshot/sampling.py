@@ -7,7 +7,7 @@ waits for a device.
 from __future__ import annotations
 
 import sys
-from collections import deque
+from collections import UserDict, deque
 from collections.abc import Iterator, Mapping, Sequence
 from functools import cache, cached_property, lru_cache
 from itertools import islice
@@ -79,7 +79,7 @@ def select_from_state(part: Any) -> SelectedLeaves:
     """Select the leaves to sample from a tree, a random generator, or a part's ``state_dict``."""
     numbers = []
     arrays = {}
-    for path, leaf in _walk_sparsely(get_part_state(part), "", MAX_DEPTH, MAX_LEAVES):
+    for path, leaf in walk_sparsely(get_part_state(part), "", MAX_DEPTH, MAX_LEAVES):
         if is_number(leaf):
             numbers.append((path, ReadingKind.NUMBER, leaf))
         elif is_array(leaf):
@@ -91,16 +91,16 @@ def select_from_state(part: Any) -> SelectedLeaves:
     ]
 
 
-def _walk_sparsely(node: Any, path: str, depth: int, budget: int) -> Iterator[tuple[str, Any]]:
+def walk_sparsely(node: Any, path: str, depth: int, budget: int) -> Iterator[tuple[str, Any]]:
     """Yield (path, leaf) for about ``budget`` leaves, down to ``depth`` levels.
 
     The children of a node share its budget. A long list gives only three items and its length.
     """
     children: list[tuple[Any, Any]]
-    if not depth or not isinstance(node, dict | list | tuple | deque):
+    if not depth or not isinstance(node, dict | UserDict | list | tuple | deque):
         yield path, node
         return
-    if isinstance(node, dict):
+    if isinstance(node, dict | UserDict):
         children = list(islice(node.items(), LARGE_MAPPING))
     elif len(node) > NUMBERS:
         children = [
@@ -113,7 +113,7 @@ def _walk_sparsely(node: Any, path: str, depth: int, budget: int) -> Iterator[tu
         children = list(enumerate(node))
     children = pick_evenly(children, min(MAX_KEYS, max(2, budget)))
     for key, child in children:
-        yield from _walk_sparsely(child, f"{path}/{key}", depth - 1, budget // len(children))
+        yield from walk_sparsely(child, f"{path}/{key}", depth - 1, budget // len(children))
 
 
 # We read runs of neighboring elements, because these share a cache line.
@@ -168,6 +168,10 @@ class LateSample:
             end = start + tensor.numel()
             self._sample[path] = SampleReading(kind, values[start:end], epsilon)
             start = end
+
+    def extend(self, other: LateSample) -> None:
+        self._sample |= other._sample
+        self._events += other._events
 
     def has_arrived(self) -> bool:
         return all(event.query() for event in self._events)

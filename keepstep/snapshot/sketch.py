@@ -24,6 +24,12 @@ class ReadingKind(StrEnum):
     MINOR = "minor"  # an array that may be all rounding noise, such as a bias before a norm
     NUMBER = "number"  # of a part. It may be a time
     HINT = "hint"  # a metric. It may be a time too, so it only helps to find a cause
+    # Evidence, which never decides a verdict. Each stands for the ``DifferenceCause`` of its name.
+    OPTIMIZER = "optimizer"
+    DATA_LENGTH = "data_length"
+    MODE = "mode"
+    GENERATOR = "generator"
+    BATCH = "batch"
 
 
 class SampleReading(NamedTuple):

@@ -38,6 +38,10 @@ class ModuleModes:
             name: [module.training for module in modules] for name, modules in self._modules.items()
         }
 
+    def count_training(self) -> dict[str, int]:
+        """Return how many modules of each part were recorded in training mode."""
+        return {name: sum(modes) for name, modes in self._recorded.items()}
+
     def state(self) -> dict[str, str]:
         """Return the recorded modes."""
         return {

@@ -26,6 +26,7 @@ from keepstep.protocol.sanitizing import cut_text
 from keepstep.protocol.verification import (
     MAX_DETAIL,
     OTHER_SIZE,
+    Explanation,
     StepVerdict,
     Verification,
     write_verdict,
@@ -120,27 +121,46 @@ class UpdateWatch:
     def _compare(self, optimizer: Optimizer, first: LoggedUpdate, repeated: LoggedUpdate) -> None:
         from keepstep.snapshot.comparison import compare_step  # it needs NumPy
 
-        def parse(data: bytes, rate: float, number: int) -> StateSample:
+        def parse(data: bytes, rate: float) -> StateSample:
             assert self._choice is not None
             sample = self._choice.parse(optimizer, data)
             if not math.isnan(rate):
                 sample["optimizer/lr"] = SampleReading(ReadingKind.RATE, rate, FLOAT32_EPSILON)
-            return sample | {"optimizer/step": SampleReading(ReadingKind.NUMBER, float(number))}
+            return sample
 
-        verification, detail = compare_step(
-            parse(first.before, first.last_rate, first.number - 1),
-            parse(first.after, first.rate, first.number),
-            parse(repeated.after, repeated.rate, repeated.number),
+        def parse_result(update: LoggedUpdate) -> StateSample:
+            """Add the evidence of the state that the optimizer had: its count and its moment."""
+            sample = parse(update.after, update.rate)
+            if update.number:
+                count = float(update.number)
+                sample["optimizer/step"] = SampleReading(ReadingKind.OPTIMIZER, count)
+            for path, reading in parse(update.before, math.nan).items():
+                if path.startswith("optimizer/"):
+                    sample[f"{path} before it"] = reading._replace(kind=ReadingKind.OPTIMIZER)
+            return sample
+
+        verification, detail, explanation = compare_step(
+            parse(first.before, first.last_rate),
+            parse_result(first),
+            parse_result(repeated),
             has_tuned_kernels=torch.cuda.is_initialized() and torch.backends.cudnn.benchmark,
         )
-        self._publish(verification, first.step, f"Step {first.step} {detail}")
+        self._publish(verification, first.step, f"Step {first.step} {detail}", explanation)
 
-    def _publish(self, verification: Verification, step: int | None, detail: str) -> None:
+    def _publish(
+        self,
+        verification: Verification,
+        step: int | None,
+        detail: str,
+        explanation: Explanation | None = None,
+    ) -> None:
         config = self._config
         # If KeepStep has restored a state, the verdict on that one counts.
         if config.shm and not config.restore:
             detail = cut_text(detail, MAX_DETAIL)
-            verdict = StepVerdict(config.position.generation, verification, step, detail)
+            verdict = StepVerdict(
+                config.position.generation, verification, step, detail, explanation or Explanation()
+            )
             write_verdict(config.shm, config.position.rank, verdict)
 
 

@@ -53,6 +53,12 @@ def test_a_repeated_step_gets_its_verdict(repeated: StateSample, verification: s
     assert text in result.detail
 
 
+def test_a_sketch_without_evidence_still_compares() -> None:
+    repeated = make_sample(NOISE, NOISE) | {"data/batch": SampleReading(ReadingKind.BATCH, NOISE)}
+    result = compare_step(BEFORE, make_sample(), repeated)
+    assert (result.verification, result.explanation.cause, result.explanation.ruled_out) == ("differs", None, ("rate",))
+
+
 def test_a_step_without_an_update_proves_nothing() -> None:
     assert compare_step(BEFORE, make_sample(0, 0), make_sample(0, 0)).verification == "unverified"
 
@@ -60,7 +66,7 @@ def test_a_step_without_an_update_proves_nothing() -> None:
 def test_rounding_elsewhere_does_not_excuse_a_scalar() -> None:
     pairs = (BEFORE, 0.0), (make_sample(), 0.01), (make_sample(ROUNDED, ROUNDED), -5.0)
     before, first, repeated = (sample | {"alpha": SampleReading(ReadingKind.WEIGHT, value)} for sample, value in pairs)
-    verification, detail = compare_step(before, first, repeated)
+    verification, detail, _ = compare_step(before, first, repeated)
     assert verification == "unverified"
     assert detail.startswith("differs in alpha")
 

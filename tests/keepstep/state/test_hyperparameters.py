@@ -239,7 +239,7 @@ def test_verification_names_a_rate_that_is_set_after_the_restore(shm: Path) -> N
     train(shm, range(4, 7), SCHEDULES["steps"], after_restore=undo_schedule)
     (verdict,) = read_verifications(shm, 1)
     assert verdict.startswith("differs")
-    assert "If your script sets the rate right after run.restore, set it before instead" in verdict
+    assert "with another learning rate" in verdict
 
 
 @pytest.mark.exhaustive

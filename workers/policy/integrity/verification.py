@@ -14,9 +14,10 @@ from dataclasses import replace
 from keepstep.protocol.reasons import EventReason
 from keepstep.protocol.report import Source
 from keepstep.protocol.sanitizing import quote_job_text
-from keepstep.protocol.verification import SketchHeader, Verification
+from keepstep.protocol.verification import Explanation, SketchHeader, Verification
 from workers.contract.agent_messages import MergedVerdict, RestoreOrder
 from workers.contract.messages import FailureClass, Incident, RankReport, ResumeResult
+from workers.policy.integrity import remedies
 from workers.policy.integrity.rollback import keep_good_checkpoint
 from workers.policy.model.group import KEPT_INCIDENTS, Group
 from workers.policy.model.observation import GroupObservation, list_state_holders
@@ -24,32 +25,6 @@ from workers.policy.model.states import Ended
 from workers.policy.restore_plan import list_states_in_memory
 
 VERDICT_S = 30.0  # of new steps; a rank that has no verdict by then could not write it
-# Each lists the causes of a resume that differs, the most frequent first.
-LOOP_REMEDY = (
-    "Check these causes in order. "
-    "1. A loader, optimizer, scheduler, counter or replay buffer is not saved: "
-    "pass it to run.restore. "
-    "2. A prefetcher of yours holds batches: use keepstep.data.prefetch or set_prefetch_depth, "
-    "and draw random numbers in the loop, not in the prefetcher. "
-    "3. A loader is read before run.restore: create its iterator afterward. "
-    "4. A loader's workers draw random numbers: use Batches.loader. "
-    "5. A script below a shell script, a generator such as default_rng(), a sampler "
-    "or a stream's shuffle has no seed: "
-    "give it one. "
-    "If the script reads live data, set `restart.verification: skip`"
-)
-TRAINER_REMEDY = (
-    "Check these causes in order. "
-    "1. The data is split or shuffled by a generator without a seed: give it one. "
-    "2. A dataset, sampler or collator has state that changes: use the global random generators. "
-    "3. A global variable or a closure has state that changes: make it a callback's attribute. "
-    "If the script reads live data, set `restart.verification: skip`"
-)
-OWN_REMEDY = (
-    "The script's way to resume may only load weights, and begin its schedule again. "
-    "Look for an option that continues the training, or call `run.restore` and `run.step`. "
-    "If the rate follows the clock, set `restart.verification: skip`"
-)
 _TRAINERS = ("lightning", "transformers")
 _BEST_FIRST = (
     Verification.EXACT,
@@ -88,11 +63,14 @@ def _last_clear_verdict(group: Group) -> Verification | None:
 def merge_verdicts(verdicts: Collection[MergedVerdict]) -> MergedVerdict | None:
     """Return the worst verdict, with the ranks of all verdicts counted. None if there is none.
 
-    The verdict of a rank with nothing to compare counts only if no rank has compared.
+    The verdict of a rank with nothing to compare counts only if no rank has compared. One rank's
+    fault changes the weights of all, so of equal verdicts, the one whose evidence differs wins.
     """
 
-    def severity(verdict: MergedVerdict) -> tuple[bool, int]:
-        return verdict.compared > 0, _BEST_FIRST.index(verdict.worst.verification)
+    def severity(verdict: MergedVerdict) -> tuple[bool, int, bool, int]:
+        explanation = verdict.worst.explanation
+        grade = _BEST_FIRST.index(verdict.worst.verification)
+        return verdict.compared > 0, grade, bool(explanation.cause), -len(explanation.ruled_out)
 
     if not verdicts:
         return None
@@ -159,10 +137,17 @@ def judge_resume(
     if not (is_known or (is_over and is_awaited) or _is_verdict_overdue(group)):
         return group
     if merged is None:
-        return _record_verdict(
-            group, now, Verification.UNVERIFIED, "The ranks compared no step after this restart"
-        )
-    return _record_verdict(group, now, merged.worst.verification, _describe_verdict(group, merged))
+        detail = "The ranks compared no step after this restart"
+        return _record_verdict(group, now, Verification.UNVERIFIED, detail, Explanation())
+    explanation = merged.worst.explanation
+    if merged.compared < group.spec.world_size and not _is_own_resume(group):
+        explanation = Explanation(explanation.cause)  # the fault may be on another rank
+    detail = _describe_verdict(group, merged)
+    return _record_verdict(group, now, merged.worst.verification, detail, explanation)
+
+
+def _is_own_resume(group: Group) -> bool:
+    return group.restore is not None and group.restore.source is Source.NONE
 
 
 def _is_pending(group: Group) -> bool:
@@ -196,7 +181,9 @@ def _describe_verdict(group: Group, merged: MergedVerdict) -> str:
     return detail
 
 
-def _record_verdict(group: Group, now: float, verification: Verification, detail: str) -> Group:
+def _record_verdict(
+    group: Group, now: float, verification: Verification, detail: str, explanation: Explanation
+) -> Group:
     """Store the verdict on the newest resume.
 
     If the resume differs, it gets a warning, and retention keeps the last checkpoint before it.
@@ -209,11 +196,12 @@ def _record_verdict(group: Group, now: float, verification: Verification, detail
     if verification is not Verification.DIFFERS:
         return group
     is_trainer = group.protection.is_unasked or group.spec.framework in _TRAINERS
-    remedy = TRAINER_REMEDY if is_trainer else LOOP_REMEDY
-    if group.restore is not None and group.restore.source is Source.NONE:
-        remedy = OWN_REMEDY
+    table = remedies.TRAINER if is_trainer else remedies.LOOP
+    if _is_own_resume(group):
+        table = remedies.OWN_RESUME
     elif group.restore is not None:
         group = keep_good_checkpoint(group, group.restore.step)
+    remedy = remedies.choose_remedy(table, explanation)
     if doubts := group.event_log.doubts:
         remedy = f"See the warning {doubts[0]} first, which may name the cause. {remedy}"
     return group.with_event(

@@ -111,8 +111,8 @@ class DataPosition:
         self._generators: dict[str, Any] = {}  # those that the loaders hold, by path
         # Three random states: before the epoch, and before each of its last two batches.
         self._rng_states: list[Any] = []
-        self._last_batch_sample: list[torch.Tensor] = []
-        self._sample_count = 0  # in the datasets, when the epoch began; 0 for streams
+        self.last_batch_sample: list[torch.Tensor] = []
+        self.sample_count = 0  # in the datasets, when the epoch began; 0 for streams
         self._seeker = LoaderSeeker()
         self._persistent_dataset: Any = None  # see ``find_persistent_dataset``
         self._dataset_state_at_epoch_start: Any = None
@@ -127,7 +127,7 @@ class DataPosition:
         loaded = self.loaded_state
         self.loaded_state = {}
         self._loader_ids = {id(getattr(loader, "base_dataloader", loader)) for loader in loaders}
-        self._sample_count = sum(map(_count_samples, loaders))
+        self.sample_count = sum(map(_count_samples, loaders))
         resumes_midway = self.taken and self._rng_states
         if not resumes_midway:
             # A new epoch begins. No batch has been read, so all three random states are equal.
@@ -140,7 +140,7 @@ class DataPosition:
             with self._replaying():
                 self._replay(numbered_batches)
             if resumes_midway and loaded and loaded["checksum"] != self._checksum():
-                now, before = self._sample_count, loaded.get("samples", self._sample_count)
+                now, before = self.sample_count, loaded.get("samples", self.sample_count)
                 text = BATCH_DIFFERS_WARNING if now == before else LENGTH_DIFFERS_WARNING
                 self._warn(
                     "data", text.format(number=self.taken, epoch=epoch, now=now, before=before)
@@ -148,7 +148,7 @@ class DataPosition:
         before_batch = self._get_rng_state()
         for _, batch in numbered_batches:
             # A snapshot saves a checksum of this sample, which a replay compares.
-            self._last_batch_sample = list(_sample_batch(batch))
+            self.last_batch_sample = list(_sample_batch(batch))
             self.taken += 1
             # Keep the state before the epoch, and shift those before the last two batches.
             self._rng_states[1:] = [self._rng_states[2], before_batch]
@@ -291,7 +291,7 @@ class DataPosition:
         for number, batch in numbered_batches:
             batches_left = self.taken - number
             if batches_left == 0:
-                self._last_batch_sample = list(_sample_batch(batch))
+                self.last_batch_sample = list(_sample_batch(batch))
                 break
             if batches_left < RELOADED_BATCHES:  # the next batch is one of the last two
                 self._set_rng_state(self._rng_states[-batches_left])
@@ -322,7 +322,7 @@ class DataPosition:
 
     def _checksum(self) -> int:
         """Return a checksum of the sample of the last batch."""
-        return zlib.crc32(repr([values.tolist() for values in self._last_batch_sample]).encode())
+        return zlib.crc32(repr([values.tolist() for values in self.last_batch_sample]).encode())
 
     def state_dict(self, has_ended: bool = False) -> dict[str, Any]:
         """Return the position for a snapshot.
@@ -345,7 +345,7 @@ class DataPosition:
             "marks": list(self._rng_states),
             "own": self._generator_states(),
             "checksum": self._checksum(),
-            "samples": self._sample_count,
+            "samples": self.sample_count,
             "anchor": self._advance_anchor(),
             "dataset": dataset_state,
         }
@@ -601,7 +601,7 @@ class PreparedPosition(LoaderPosition):
             self._is_last_batch = self._has_no_batch_left()
             if self.may_lag:
                 self._remember_state(self.handed_out + 1, self._read_current_state())
-            self.hand_out()
+            self.hand_out(batch)
             try:
                 yield batch
             except GeneratorExit:

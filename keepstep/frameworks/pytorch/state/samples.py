@@ -65,7 +65,7 @@ def choose_from_module(module: torch.nn.Module) -> LeafSelector:
 
 
 def choose_from_optimizer(optimizer: torch.optim.Optimizer) -> LeafSelector:
-    """Choose the learning rates, and the first state tensor of two parameters, such as a momentum.
+    """Choose the rates, the step count, and a state tensor of two parameters, such as a momentum.
 
     A momentum shows that a step had another batch far more clearly than the weights do.
     """
@@ -90,7 +90,10 @@ def choose_from_optimizer(optimizer: torch.optim.Optimizer) -> LeafSelector:
     def select(part: torch.optim.Optimizer) -> SelectedLeaves:
         yield from _select_rates(part.param_groups)
         for group, index in positions:
-            for key, value in part.state.get(part.param_groups[group]["params"][index], {}).items():
+            state = part.state.get(part.param_groups[group]["params"][index], {})
+            if is_number(count := state.get("step")) or isinstance(count, torch.Tensor):
+                yield "/step", ReadingKind.OPTIMIZER, count
+            for key, value in state.items():
                 # Skip scalars such as the step count. The kind is WEIGHT because only an update
                 # changes an optimizer's state.
                 if isinstance(value, torch.Tensor) and value.ndim and value.is_floating_point():

@@ -35,6 +35,16 @@ def test_only_a_whole_resume_is_exact(warm: WarmLauncher, shm: Path, optimizer: 
 
 
 @pytest.mark.exhaustive
+@pytest.mark.parametrize("optimizer", ["AdamW", "SGD"])
+@pytest.mark.parametrize(("forgotten", "cause"), [("optimizer", "optimizer"), ("schedule", "rate"), ("data", None)])
+def test_the_verdict_names_the_cause(warm: WarmLauncher, shm: Path, optimizer: str, forgotten: str, cause: str | None) -> None:
+    restart(warm, shm, f"--optimizer {optimizer} --forget {forgotten}")
+    explanation = read_verdict(shm, 0, warm.generation).explanation
+    assert explanation.cause == cause
+    assert set(explanation.ruled_out) == {"optimizer", "rate"} - {cause}
+
+
+@pytest.mark.exhaustive
 def test_forgotten_weights_show_through_the_count_of_the_optimizer(warm: WarmLauncher, shm: Path) -> None:
     assert restart(warm, shm, "--forget model") == ("differs", CHECKPOINT_STEP)
 

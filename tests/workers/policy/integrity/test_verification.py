@@ -6,10 +6,11 @@ from typing import Any
 import pytest
 
 from keepstep.protocol.report import Source
-from keepstep.protocol.verification import SketchHeader, StepVerdict, Verification
+from keepstep.protocol.verification import DifferenceCause, Explanation, SketchHeader, StepVerdict, Verification
 from tests.workers.make import GENERATION, NOW, group, observe, rank, recovery, spec, status, stored_snapshot
 from workers.contract.agent_messages import MergedVerdict, RestoreOrder
 from workers.contract.messages import ResumeResult
+from workers.policy.integrity.remedies import LOOP
 from workers.policy.integrity.verification import VERDICT_S, begin_resume
 from workers.policy.machine import decide_group
 from workers.policy.model.group import Group, GroupDecision
@@ -97,6 +98,30 @@ def test_only_a_hand_written_loop_is_told_to_call_restore(framework: str, has_ow
     events = decide_with_verdicts((DIFFERS, 40), None, given=spec(framework=framework)).group.event_log.events
     (message,) = [event.message for event in events if event.reason == "ResumeDiffers"]
     assert ("run.restore" in message) == has_own_loop
+
+
+def warn_with_explanations(*explanations: Explanation | None) -> str:
+    """Return the warning about a resume that differs on each rank that has an explanation."""
+    agents = []
+    for i, explanation in enumerate(explanations):
+        verdict = explanation and MergedVerdict(StepVerdict(GENERATION, DIFFERS, 40, "Why", explanation), i, answered=1, compared=1)
+        agents.append(status(i, rank(i, step=45, new_step_at=NOW - 1), verdict=verdict))
+    resuming = begin_resume(group(Training(NOW - 10), restore=REPEAT, recovery=recovery()), REPEAT)
+    events = decide_group(resuming, observe(*agents), NOW).group.event_log.events
+    return next(event.message for event in events if event.reason == "ResumeDiffers")
+
+
+EQUAL_EVIDENCE = Explanation(ruled_out=tuple(DifferenceCause))
+
+
+def test_the_rank_whose_evidence_differs_gives_the_cause() -> None:
+    message = warn_with_explanations(EQUAL_EVIDENCE, Explanation(DifferenceCause.MODE))
+    assert f'(on rank 1)". {LOOP.by_cause[DifferenceCause.MODE]}' in message
+
+
+def test_a_cause_is_ruled_out_only_if_all_ranks_have_compared() -> None:
+    assert "prefetcher" not in warn_with_explanations(EQUAL_EVIDENCE, EQUAL_EVIDENCE)
+    assert "prefetcher" in warn_with_explanations(EQUAL_EVIDENCE, None)
 
 
 def test_retention_keeps_the_last_checkpoint_before_a_resume_that_differs() -> None:
