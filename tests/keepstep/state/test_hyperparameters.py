@@ -16,7 +16,7 @@ from keepstep.frameworks.pytorch.adapter import TorchAdapter
 from keepstep.frameworks.pytorch.state.optimizers import TorchHyperparameters
 from keepstep.protocol.notes import read_notes
 from keepstep.protocol.rank_config import read_environment
-from keepstep.state.tree import flatten_tree
+from keepstep.state.tree import StateError, flatten_tree
 from tests.keepstep.frameworks.torch_runs import torch_run
 from tests.keepstep.group import run_without_launcher
 from tests.keepstep.local_runs import read_verifications
@@ -139,18 +139,42 @@ def ramp(optimizer: Any, length: int) -> list[Any]:
     return [Ramp(optimizer, length)]
 
 
-@pytest.mark.parametrize(
-    ("make", "name"), [(SCHEDULES["cosine"], "T_max"), (SCHEDULES["sequential"], "schedulers.1.T_max"), (ramp, "length")]
-)
-def test_a_changed_scheduler_keeps_its_saved_settings_and_warns(
-    shm: Path, retry: Callable[[], None], make: MakeSchedulers, name: str
-) -> None:
-    expected = train(shm, range(6), make)
-    train(shm, range(3), make)
+def warm_up_and_decay(optimizer: Any, length: int) -> list[Any]:
+    decay = lr.LambdaLR(optimizer, partial(lambda step, total: 1 - step / total, total=length))
+    return [lr.SequentialLR(optimizer, [lr.LinearLR(optimizer, total_iters=2), decay], [2])]
+
+
+@pytest.mark.parametrize("rate", [0.1, pytest.param(0.02, marks=pytest.mark.exhaustive)])
+@pytest.mark.parametrize("name", [*sorted(SCHEDULES.keys() - {"and plateau", "plateau"}), "nested function"])
+def test_a_longer_retry_has_the_rates_of_a_fresh_run(shm: Path, retry: Callable[[], None], name: str, rate: float) -> None:
+    make = SCHEDULES.get(name, warm_up_and_decay)
+    expected = train(shm, range(12), make, length=24, rate=rate)
+    train(shm, range(8), make, length=8)
     retry()
-    assert train(shm, range(3, 6), make, length=24) == expected[3:]
+    assert train(shm, range(8, 10), make, length=24, rate=rate) + train(shm, range(10, 12), make, length=24, rate=rate) == expected[8:]
     (event,) = events(shm)
-    assert f"scheduler0.{name} from 16 to 24 (not applied" in event
+    assert "scheduler0." in event
+
+
+def test_a_plateau_schedule_keeps_its_progress_and_takes_new_settings(shm: Path, retry: Callable[[], None]) -> None:
+    train(shm, range(5), SCHEDULES["plateau"], length=2)
+    retry()
+    restored: list[Any] = []
+    train(shm, range(5, 5), SCHEDULES["plateau"], length=7, after_restore=restored.extend)
+    assert (restored[0].cooldown, restored[0].best, restored[0].optimizer.param_groups[0]["lr"]) == (7, 1.0, 0.05)
+
+
+@pytest.mark.parametrize(
+    ("make", "length", "reason"),
+    [(ramp, 24, "counts no steps"), (SCHEDULES["and plateau"], 24, "the same rate"), (SCHEDULES["one cycle"], 4, "Tried to step")],
+)
+def test_a_schedule_that_cannot_be_moved_stops_the_retry(
+    shm: Path, retry: Callable[[], None], make: MakeSchedulers, length: int, reason: str
+) -> None:
+    train(shm, range(6), make)
+    retry()
+    with pytest.raises(StateError, match=reason):
+        train(shm, range(6, 7), make, length=length)
 
 
 def test_a_scheduler_takes_what_the_script_sets_after_the_restore(shm: Path, retry: Callable[[], None]) -> None:

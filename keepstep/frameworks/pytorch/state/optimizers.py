@@ -2,9 +2,8 @@
 
 The state goes into the tensors that the optimizer has, without a second copy on the device.
 
-A changed learning rate scales the current one, so the schedule goes on from its position. A
-scheduler keeps its saved settings, and we only report those that the script has changed. See
-``keepstep.state.hyperparameters``.
+A changed learning rate scales the current one, so the schedule goes on from its position. See
+``keepstep.state.hyperparameters``, and ``schedules`` for a scheduler's settings.
 """
 
 from __future__ import annotations
@@ -16,8 +15,8 @@ from typing import Any
 
 import torch
 from torch.optim import Optimizer, RMSprop
-from torch.optim.lr_scheduler import LRScheduler
 
+from keepstep.frameworks.pytorch.state.schedules import BuiltSchedule, assign_setting
 from keepstep.frameworks.pytorch.state.sharded import (
     allocate_tensor,
     fit_layout,
@@ -31,7 +30,6 @@ from keepstep.state.hyperparameters import (
     HyperparameterChange,
     PartHyperparameters,
     describe_rate_change,
-    find_changes,
     rescale_rate,
     to_plain_value,
 )
@@ -189,10 +187,6 @@ def _adapt_group(saved: dict[str, Any], live: dict[str, Any]) -> dict[str, Any]:
 
 
 NEEDS_STATE = "not applied, because the saved optimizer has no state for it"
-SCHEDULER_KEPT = (
-    "not applied, because a scheduler keeps its saved settings. To apply it, set it on the "
-    "scheduler after run.restore"
-)
 _RATE_KEYS = ("lr", "initial_lr")
 _NON_SETTING_KEYS = frozenset(
     {"params", "param_names", "foreach", "fused", "capturable", "differentiable"}
@@ -241,10 +235,12 @@ class OptimizerSettings:
     def __init__(self, name: str, optimizer: Optimizer, schedulers: dict[str, Any]) -> None:
         self.optimizer = optimizer
         self._name = name
-        self._schedulers = schedulers
+        self._schedules = {
+            key: BuiltSchedule(key, scheduler, optimizer) for key, scheduler in schedulers.items()
+        }
         self.record: dict[str, Any] = {
             "groups": [_read_group(group) for group in optimizer.param_groups],
-            "states": {key: _read_scheduler(scheduler) for key, scheduler in schedulers.items()},
+            "states": {key: schedule.record for key, schedule in self._schedules.items()},
             "stepped": _has_stepped(optimizer),
         }
 
@@ -262,8 +258,9 @@ class OptimizerSettings:
         for index, (old_group, new_group) in enumerate(groups):
             changes += self._scale_rate(index, _base_rate(old_group), _base_rate(new_group))
             changes += self._apply_options(index, old_group, new_group)
-        if is_other_job:
-            changes += self._find_scheduler_changes(old["states"])
+        # Within a job, only a resize can change a schedule's settings, and the saved ones stay.
+        for name, schedule in self._schedules.items() if is_other_job else ():
+            changes += schedule.merge(old["states"].get(name, {}), len(self._schedules) == 1)
         # Groups with the same change share an entry.
         return list({str(change): change for change in changes}.values())
 
@@ -274,12 +271,12 @@ class OptimizerSettings:
         if None in (old, new) or new in (old, _base_rate(group)):
             return []
         places: list[tuple[Any, Any]] = [(group, key) for key in _RATE_KEYS if key in group]
-        for scheduler in self._schedulers.values():
-            places += [(rates, index) for rates in _list_rate_copies(scheduler)]
+        for schedule in self._schedules.values():
+            places += [(rates, index) for rates in _list_rate_copies(schedule.scheduler)]
         # Read all before writing any, because they may be the same tensor.
         values = [rescale_rate(old, new, to_plain_value(rates[key])) for rates, key in places]
         for (rates, key), value in zip(places, values, strict=True):
-            _assign(rates, key, value)
+            assign_setting(rates, key, value)
         return [describe_rate_change(f"{self._name}.lr", old, new, to_plain_value(group["lr"]))]
 
     def _apply_options(
@@ -294,7 +291,7 @@ class OptimizerSettings:
             if not old[key] and self._needs_state(key):
                 yield replace(change, note=NEEDS_STATE)
             else:
-                _assign(group, key, value)
+                assign_setting(group, key, value)
                 yield change
 
     def _needs_state(self, key: str) -> bool:
@@ -302,15 +299,6 @@ class OptimizerSettings:
         return key in ("amsgrad", "centered") or (
             key == "momentum" and isinstance(self.optimizer, RMSprop)
         )
-
-    def _find_scheduler_changes(self, old_states: dict[str, Any]) -> Iterator[HyperparameterChange]:
-        """Yield the settings that the script has changed, and that the restore has overwritten."""
-        for name, scheduler in self._schedulers.items():
-            new = self.record["states"][name]
-            lost = {change.name for change in find_changes(name, _read_scheduler(scheduler), new)}
-            for change in find_changes(name, old_states.get(name, {}), new):
-                if change.name in lost and not change.name.endswith(".last_lr"):
-                    yield replace(change, note=SCHEDULER_KEPT)
 
 
 def _read_group(group: dict[str, Any]) -> Any:
@@ -324,13 +312,6 @@ def _base_rate(group: dict[str, Any]) -> Any:
     return to_plain_value(group.get("initial_lr", group.get("lr")))
 
 
-def _read_scheduler(scheduler: Any) -> Any:
-    if isinstance(scheduler, LRScheduler):
-        return to_plain_value(scheduler.state_dict())
-    # The ``state_dict`` of another class may hold a whole model, or exist only after a step.
-    return {key: value for key, value in vars(scheduler).items() if type(value) in (int, float)}
-
-
 def _list_rate_copies(scheduler: Any) -> Iterator[list[Any]]:
     """Yield the lists in which a scheduler and its members keep one rate for each group."""
     for attribute in (*_BASE_RATE_ATTRIBUTES, "_last_lr"):
@@ -339,14 +320,6 @@ def _list_rate_copies(scheduler: Any) -> Iterator[list[Any]]:
             yield rates
     for member in vars(scheduler).get("_schedulers", ()):
         yield from _list_rate_copies(member)
-
-
-def _assign(container: Any, key: Any, value: Any) -> None:
-    """Set an item. Fill a tensor in place, because a CUDA graph may refer to it."""
-    if torch.is_tensor(container[key]) and isinstance(value, int | float):
-        container[key].fill_(value)
-    else:
-        container[key] = value
 
 
 def _list_parts_and_attributes(parts: Mapping[str, Any]) -> dict[str, Any]:
