@@ -145,6 +145,9 @@ class StepLoop(NamedTuple):
     start: str  # the last name in the first argument of ``range(start, end)``, if it has one
     # The first place after the step or the inner loop that changes a part, or has ``run.phase``.
     work: str | None
+    top: list[ast.stmt]  # the statements before its inner loop, also in a function that it calls
+    node: ast.AST
+    module: ast.AST
 
 
 def find_step_loops(
@@ -160,13 +163,16 @@ def find_step_loops(
     """
     loops: list[StepLoop] = []
     work_places: list[str] = []  # after the step, or after the last loop that was found
+    top: list[ast.stmt] = []
     for user_frame in user_frames:
         source, enclosing = _read_statement_path(user_frame)
         file_name = os.path.basename(user_frame.file)
         # Walk outward from the call. At each level, collect the work that follows it in the same
         # block, because a restart from this step would skip that work. Each loop gets the first.
         for parent, child in reversed(list(pairwise(enclosing))):
-            work_lines = _find_work(_siblings_after(parent, child), user_frame.variables, parts)
+            before, after = _split_block(parent, child)
+            top += before if loops else []
+            work_lines = _find_work(after, user_frame.variables, parts)
             work_places += [f"{file_name}:{line}" for line in work_lines]
             if not isinstance(parent, ast.For | ast.While):
                 continue
@@ -182,9 +188,13 @@ def find_step_loops(
                     is_fixed=is_fixed,
                     start=_read_range_start(parent),
                     work=work_places[0] if work_places else None,
+                    top=top,
+                    node=parent,
+                    module=_parse(source or ""),
                 )
             )
             work_places = []
+            top = []
     return loops
 
 
@@ -192,7 +202,7 @@ def _read_range_start(loop: ast.AST) -> str:
     for node in ast.walk(loop.iter) if isinstance(loop, ast.For) else ():
         match node:
             case ast.Call(func=ast.Name(id="range"), args=[start, _]):
-                return _read_last_name(start)
+                return read_last_name(start)
     return ""
 
 
@@ -211,24 +221,26 @@ def find_best_scores(file: str) -> set[str]:
     for scope in ast.walk(module):
         if not isinstance(scope, ast.Module | ast.FunctionDef):
             continue
-        nodes = list(_walk_scope(scope))
+        nodes = list(walk_scope(scope))
         rivals = {pair for node in nodes for pair in _list_rivals(node)}
-        kept = {name for name, value in _list_stores(nodes) if _is_update(name, value, rivals)}
+        stores = [(read_last_name(place), value) for place, value in list_stores(nodes)]
+        kept = {name for name, value in stores if _is_update(name, value, rivals)}
         for loop in nodes:
             # A loop with ``restore`` runs over trainings, each of which needs its own score.
             if isinstance(loop, ast.For | ast.While) and not _calls_restore(loop):
-                stores = _list_stores(_walk_scope(loop))
-                kept -= {name for name, value in stores if not _is_update(name, value, rivals)}
+                for place, value in list_stores(walk_scope(loop)):
+                    if not _is_update(read_last_name(place), value, rivals):
+                        kept.discard(read_last_name(place))
         names |= kept
     return names
 
 
-def _walk_scope(node: ast.AST) -> Iterator[ast.AST]:
+def walk_scope(node: ast.AST) -> Iterator[ast.AST]:
     """Yield the nodes inside a node, but none of an inner function."""
     for child in ast.iter_child_nodes(node):
         if not isinstance(child, ast.FunctionDef):
             yield child
-            yield from _walk_scope(child)
+            yield from walk_scope(child)
 
 
 def _list_rivals(node: ast.AST) -> Iterator[tuple[str, str]]:
@@ -238,13 +250,13 @@ def _list_rivals(node: ast.AST) -> Iterator[tuple[str, str]]:
             for side, other in ((node.left, right), (right, node.left)):
                 # With a margin, only the name tells a score from a timer: now > last + 60.
                 has_margin = isinstance(side, ast.BinOp)
-                name = _read_last_name(side.left if isinstance(side, ast.BinOp) else side)
+                name = read_last_name(side.left if isinstance(side, ast.BinOp) else side)
                 if name and (not has_margin or "best" in name.lower()):
                     yield name, _unparse_number(other)
 
 
-def _list_stores(nodes: Iterable[ast.AST]) -> Iterator[tuple[str, ast.expr]]:
-    """Yield (name, value) for each assignment, also for those in ``a, b = x, y``."""
+def list_stores(nodes: Iterable[ast.AST]) -> Iterator[tuple[ast.expr, ast.expr]]:
+    """Yield (target, value) for each assignment, also for those in ``a, b = x, y``."""
     for node in nodes:
         if not isinstance(node, ast.Assign):
             continue
@@ -252,7 +264,7 @@ def _list_stores(nodes: Iterable[ast.AST]) -> Iterator[tuple[str, ast.expr]]:
             pairs: Iterable[tuple[ast.expr, ast.expr]] = [(target, node.value)]
             if isinstance(target, ast.Tuple) and isinstance(node.value, ast.Tuple):
                 pairs = zip(target.elts, node.value.elts, strict=False)
-            yield from ((_read_last_name(place), value) for place, value in pairs)
+            yield from pairs
 
 
 def _is_update(name: str, value: ast.expr, rivals: Collection[tuple[str, str]]) -> bool:
@@ -273,10 +285,10 @@ def _unparse_number(node: ast.expr) -> str:
     return ast.unparse(node)
 
 
-def _read_last_name(node: ast.expr) -> str:
+def read_last_name(node: ast.AST) -> str:
     """Return "best" for ``best``, ``self.best`` and ``state["best"]``. Empty for other code."""
     match node:
-        case ast.Name(id=name) | ast.Attribute(attr=name):
+        case ast.Name(id=name) | ast.Attribute(attr=name) | ast.arg(arg=name):
             return name
         case ast.Subscript(slice=ast.Constant(value=str(key))):
             return key
@@ -465,9 +477,9 @@ def _child_statements(node: ast.AST) -> Iterator[ast.stmt]:
             yield from _child_statements(child)
 
 
-def _siblings_after(parent: ast.AST, child: ast.AST) -> Sequence[ast.stmt]:
-    """Return the statements after ``child`` in the same block."""
+def _split_block(parent: ast.AST, child: ast.AST) -> tuple[list[ast.stmt], list[ast.stmt]]:
+    """Return the statements before ``child`` in the same block, and those after it."""
     for block in (getattr(parent, name, None) for name in ("body", "orelse", "finalbody")):
         if isinstance(block, list) and child in block:
-            return block[block.index(child) + 1 :]
-    return ()
+            return block[: block.index(child)], block[block.index(child) + 1 :]
+    return [], []

@@ -2,7 +2,8 @@
 
 - A loop has work after ``run.step``, or ignores the restored step.
 - An object with a ``state_dict``, or a random generator, changes but is not saved.
-- A best score improves, but is not saved.
+- A best score, or a variable that reaches training, carries from step to step but is not saved.
+- The top of an epoch sets such a variable or a model's mode, and a restart would do that again.
 
 Verification finds the other state that a step reads. State that is read only later, such as a
 hand-written average of weights, is the user's.
@@ -10,6 +11,7 @@ hand-written average of weights, is the user's.
 
 from __future__ import annotations
 
+import ast
 import math
 import sys
 import weakref
@@ -19,7 +21,14 @@ from itertools import islice, pairwise
 from types import FunctionType, ModuleType, SimpleNamespace
 from typing import Any, NamedTuple
 
-from keepstep.common.script_loops import find_best_scores, find_step_loops
+from keepstep.common.script_flow import ValueFlow
+from keepstep.common.script_loops import (
+    StepLoop,
+    find_best_scores,
+    find_step_loops,
+    list_stores,
+    read_last_name,
+)
 from keepstep.common.user_code import find_calls, user_files
 from keepstep.protocol.reasons import EventReason
 from keepstep.run.agent_link import AgentLink
@@ -53,10 +62,7 @@ EMPTY_PASS = (
 def check_loops(training: Training, agent: AgentLink, generation: int) -> None:
     """Read the loops around ``run.step``, before its first step counts. Raises StateError."""
     epoch_ends = training.data.epoch_ends
-    try:
-        loops = find_step_loops(find_calls(), training.parts.values(), training.stage.caller.loops)
-    except RecursionError:  # a huge expression
-        loops = []
+    loops = _find_loops(training)
     for inner, loop in pairwise(loops):
         if loop.start == "steps" and inner.is_for:
             raise StateError(MISCOUNTED_LOOP.format(place=loop.place))
@@ -83,19 +89,40 @@ def check_loops(training: Training, agent: AgentLink, generation: int) -> None:
         agent.warn(EventReason.STATE_CHANGED, outer.place, EMPTY_PASS.format(place=outer.place))
 
 
+def _find_loops(training: Training) -> list[StepLoop]:
+    try:
+        return find_step_loops(find_calls(), training.parts.values(), training.stage.caller.loops)
+    except RecursionError:  # a huge expression
+        return []
+
+
 UNSAVED_OBJECT = (
     "{name} ({type}) changes during training but is not saved, so a restart sets it back. "
     "Pass it to {receiver}"
 )
 UNSAVED_SCORE = (
-    "The best score {name} is not saved. After a restart, a worse model can replace the best one. "
-    "{remedy}"
+    "The best score {name} is not saved. After a restart, a worse model can replace the best one."
 )
 RESTORE_SCORE = (
     "Restore it with `{name} = run.restore(best={name}, ...).best`, "
     "and pass it to each step: `run.step(best={name})`"
 )
 KEEP_SCORE_IN_CALLBACK = "Keep it in an attribute of a callback"
+UNSAVED_VARIABLE = (
+    "{name} carries a value from step to step into the training, but is not saved. "
+    "So a restart sets it back. Keep it in a dict that you pass to run.restore"
+)
+_USE_EPOCHS = "write the outer loop as `for epoch in run.epochs(N):`"
+SET_AT_TOP = (
+    "{name} carries a value from step to step into the training, and the top of an epoch sets it. "
+    "A restart inside the epoch sets it again, which changes the result. "
+    f"Keep it in a dict that you pass to run.restore, and {_USE_EPOCHS}"
+)
+MODE_AT_TOP = (
+    "The model has changed its mode inside an epoch, and only the top of an epoch calls train(). "
+    "A restart inside the epoch calls it early, which changes the result. "
+    f"Call train() after you evaluate, or {_USE_EPOCHS}"
+)
 
 # Limits that keep a check short, whatever datasets the script holds.
 MAX_LIST_ITEMS = 64
@@ -118,12 +145,18 @@ class _Sample(NamedTuple):
     values: list[object]
 
 
-class _Score(NamedTuple):
-    """Where the script keeps a best score: in a variable, or in a member of that variable."""
+class _Carried(NamedTuple):
+    """A value that the script carries from step to step, in a variable or in a member of it."""
 
     variable: str
     member: str | None
-    first_value: object
+    warning: str  # with the placeholder {name}
+    # It is checked once it is another object. Until then, it may equal a saved value by chance.
+    first_value: object = None
+
+    def read(self, variables: Mapping[str, Any]) -> Any:
+        value = variables.get(self.variable)
+        return _read_members(value).get(self.member) if self.member else value
 
 
 class UnsavedStateWatch:
@@ -139,7 +172,8 @@ class UnsavedStateWatch:
         self._first_check = 2 if training.steps else 1  # do not slow down a recovery
         self._next_check: float = self._first_check
         self._samples: dict[str, _Sample] = {}
-        self._scores: dict[str, _Score] = {}  # those that have not improved yet, by name
+        self._carried: list[_Carried] = []  # those that have not changed yet
+        self._first_modes: dict[str, str] | None = None  # if only the top of an epoch sets them
 
     def step_finished(self, metrics: Mapping[str, Any]) -> None:
         """Count a finished step, and warn about state that has changed outside the parts.
@@ -150,16 +184,54 @@ class UnsavedStateWatch:
         saved = [*self._training.parts.values(), *(self._training.owners or ())]
         try:
             if self._steps == self._first_check:
-                self._scores = _find_scores()
-            if self._scores:
-                self._check_scores(saved)
+                self._read_script()
+            if self._carried:
+                self._check_carried(saved)
+            if self._first_modes:
+                self._check_modes()
             if self._steps == self._next_check:
                 self._next_check *= 2
                 self._check_objects(saved)
         except Exception as error:  # the script's objects can be anything
             print(f"keepstep: Stopped looking for unsaved state: {error!r}", file=sys.stderr)
             self._next_check = math.inf
-            self._scores = {}
+            self._carried = []
+
+    def _read_script(self) -> None:
+        """Find what the script carries from step to step, and what the top of an epoch sets."""
+        training = self._training
+        variables = _read_variables()
+        is_own_loop = training.owners is None
+        remedy = RESTORE_SCORE if is_own_loop else KEEP_SCORE_IN_CALLBACK
+        self._carried = list(_find_scores(variables, f"{UNSAVED_SCORE} {remedy}"))
+        loops = _find_loops(training) if is_own_loop else []
+        # Without a position in the epoch, its top does not run twice.
+        top = loops[1].top if len(loops) > 1 and training.data.list_open_passes() else []
+        set_at_top = {read_last_name(each) for each in _list_targets(top)}
+        counts_epochs = training.epochs.number is not None
+        weight_names = [name for name, part in training.parts.items() if _holds_arrays(part)]
+        modules = {loop.module for loop in loops}
+        flows = {module: ValueFlow(module, weight_names, variables) for module in modules}
+        for loop in loops:
+            flow = flows[loop.module]
+            for found in flow.find_carried(loop.node, loops[0].node):
+                _, variable, member = found
+                carried = _Carried(variable, member, UNSAVED_VARIABLE)
+                if (member or variable) in set_at_top and not (member and counts_epochs):
+                    self._warn_about(carried._replace(warning=SET_AT_TOP), variables)
+                elif (value := carried.read(variables)) is None or is_number(value):
+                    self._carried.append(carried._replace(first_value=value))
+                # ``_check_objects`` names the stateful ones. A restored one may be saved as a copy.
+                elif not (_is_stateful(value) or found in flow.list_restored(loops[0].node)):
+                    self._carried.append(carried)
+        if top and not counts_epochs and _count_train_calls([loops[0].module]) == 1:
+            self._first_modes = training.modes.state() if _count_train_calls(top) else None
+
+    def _check_modes(self) -> None:
+        training = self._training
+        if training.modes.state() != self._first_modes and training.data.list_open_passes():
+            self._first_modes = None
+            self._warn("mode", MODE_AT_TOP)
 
     def _check_objects(self, saved: list[Any]) -> None:
         """Warn about each unsaved object that differs from its sample of the last check."""
@@ -183,20 +255,40 @@ class UnsavedStateWatch:
                 kind = type(value).__name__
                 self._warn(name, UNSAVED_OBJECT.format(name=name, type=kind, receiver=receiver))
 
-    def _check_scores(self, saved: list[Any]) -> None:
-        """Warn about each score that has improved for the first time, unless a part holds it."""
+    def _check_carried(self, saved: list[Any]) -> None:
+        """Warn about each carried value that has changed for the first time, unless it is saved."""
         variables = _read_variables()
-        for name, score in list(self._scores.items()):
-            value = variables.get(score.variable)
-            if score.member:
-                value = _read_members(value).get(score.member)
-            if value is score.first_value:  # comparing tensors would wait for the GPU
-                continue
-            del self._scores[name]
-            number = _to_number(value)
-            if number is not None and not _holds_number(saved, number):
-                remedy = RESTORE_SCORE if self._training.owners is None else KEEP_SCORE_IN_CALLBACK
-                self._warn(name, UNSAVED_SCORE.format(name=name, remedy=remedy.format(name=name)))
+        waiting = []
+        for carried in self._carried:
+            value = carried.read(variables)
+            is_cleared = isinstance(value, list | dict | deque) and not value
+            if value is carried.first_value or is_cleared:  # ``==`` would wait for the GPU
+                waiting.append(carried)
+            elif not _holds_value(saved, value):
+                self._warn_about(carried, variables)
+        self._carried = waiting
+
+    def _warn_about(self, carried: _Carried, variables: Mapping[str, Any]) -> None:
+        name = carried.variable
+        if carried.member:
+            name = _name_member(name, variables.get(name), carried.member)
+        self._warn(name, carried.warning.format(name=name))
+
+
+def _list_targets(statements: list[ast.stmt]) -> Iterator[ast.expr]:
+    """Yield what the statements assign to in any case."""
+    yield from (each.target for each in statements if isinstance(each, ast.AugAssign))
+    for target, _ in list_stores(statements):
+        yield from target.elts if isinstance(target, ast.Tuple) else [target]
+
+
+def _holds_arrays(part: Any) -> bool:
+    return any(is_array(each) and each.shape for each in walk_objects([part]))
+
+
+def _count_train_calls(code: Iterable[ast.AST]) -> int:
+    calls = (node for each in code for node in ast.walk(each) if isinstance(node, ast.Call))
+    return sum(getattr(call.func, "attr", "") == "train" for call in calls)
 
 
 # -- the script's variables
@@ -220,22 +312,18 @@ def _list_values() -> Iterator[tuple[str, Any]]:
                 yield _name_member(variable, holder, key), member
 
 
-def _find_scores() -> dict[str, _Score]:
-    """Return the best scores of the running code, and of the classes of its variables."""
-    variables = _read_variables()
+def _find_scores(variables: Mapping[str, Any], warning: str) -> Iterator[_Carried]:
+    """Yield the best scores of the running code, and of the classes of its variables."""
     files = {user_frame.file for user_frame in find_calls()}
     for value in variables.values():
         files.update(user_files(type(value)))
     names = {name for file in files for name in find_best_scores(file)}
-    scores = {}
     for variable, value in variables.items():
         if variable in names:
-            scores[variable] = _Score(variable, None, value)
+            yield _Carried(variable, None, warning, value)
         members = _read_members(value) if _is_scripts_own(value) else {}
         for key in names & members.keys():
-            name = _name_member(variable, value, key)
-            scores[name] = _Score(variable, key, members[key])
-    return scores
+            yield _Carried(variable, key, warning, members[key])
 
 
 def _name_member(variable: str, holder: Any, key: Any) -> str:
@@ -264,8 +352,13 @@ def _is_loader(value: Any) -> bool:
     return _is_stateful(value) and hasattr(type(value), "__iter__") and not is_module
 
 
-def _holds_number(saved: list[Any], number: float) -> bool:
-    """Whether the script keeps the number in one of the saved objects, perhaps as a float32."""
+def _holds_value(saved: list[Any], value: Any) -> bool:
+    """Whether the script keeps the value in a saved object. A number may be a float32 there."""
+    if not is_number(value) and any(value is each for each in walk_objects(saved)):
+        return True
+    number = _to_number(value)
+    if number is None:
+        return not (is_array(value) or _is_scripts_own(value))  # such as NaN, or a text
     # A library's object does not count: ReduceLROnPlateau has the best score by itself.
     others = map(_to_number, walk_objects(saved, enters=_is_scripts_own))
     return any(other is not None and math.isclose(other, number, rel_tol=1e-6) for other in others)

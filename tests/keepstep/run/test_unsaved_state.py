@@ -199,10 +199,34 @@ CASES: dict[str, tuple[list[str], dict[str, str]]] = {
         [],
         {"setup": "parts['data'] = data = Batches(40, 4); loader = data.loader(rows)", "loop": "for x in loader", "body": "train(x)"},
     ),
+    "counter that sets a rate": (
+        ["count"],
+        {"setup": "count = 0", "body": "count += 1\nadam.param_groups[0]['lr'] = 0.1 / count\ntrain()"},
+    ),
+    "counter in a helper's argument": (["count"], {"setup": "count = 0", "body": "count += 1; train(scale=1 / count)"}),
+    "counter that starts at the step": ([], {"after": "count = run.steps", "body": "count += 1; train(scale=1 / count)"}),
+    "counter in a saved dict": ([], {"setup": "parts['state'] = state = {'n': 0}", "body": "state['n'] += 1; train(scale=state['n'])"}),
+    "counter in another dict": (["other['n']"], {"setup": "other = {'n': 0}", "body": "other['n'] += 1; train(scale=other['n'])"}),
+    "index of a batch": (
+        ["index"],
+        {"setup": "parts['data'] = data = Batches(rows, 4)", "loop": "for index, x in enumerate(data)", "body": "train(x, index)"},
+    ),
+    "list of losses": (["losses"], {"setup": "losses = [1]", "body": "losses.append(train(scale=1 / sum(losses)))"}),
+    "list that each step clears": ([], {"setup": "xs = []", "body": "xs.append(rows); train(torch.cat(xs)); xs.clear()"}),
+    "dict that each step fills again": ([], {"setup": "inputs = {}", "body": "inputs.update(x=rows); train(inputs['x'])"}),
+    "pure function named update": (
+        [],
+        {"setup": "rule = types.SimpleNamespace(update=abs)", "body": "scale = rule.update(-2)\ntrain(scale=scale)"},
+    ),
+    "hidden state": (["hidden"], {"setup": "hidden = rows", "body": "hidden = hidden.sin(); train(hidden)"}),
+    "hidden state that is saved as a copy": (
+        [],
+        {"setup": "parts['h'] = rows", "after": "h = found.h", "body": "h = h.sin(); train(h)", "passed": "h=h.clone()"},
+    ),
     "bookkeeping": ([], {"setup": BOOKKEEPING_SETUP, "body": BOOKKEEPING_STEP}),
 }
-FAST_CASES = ("optimizer", "second model", "best score", "best score that is passed", "bookkeeping")
-NAMED = re.compile(r"^The best score (\S+) |^(\S+) \(\w+\) changes")
+FAST_CASES = ("optimizer", "second model", "best score", "best score that is passed", "counter that sets a rate", "bookkeeping")
+NAMED = re.compile(r"^The best score (\S+) |^(\S+) (?:\(\w+\) changes|carries)")
 
 
 def execute(shm: Path, script: Path, last: int, restored: int | None = None) -> str:
@@ -230,6 +254,63 @@ def test_a_warning_comes_exactly_if_a_restart_differs(shm: Path, tmp_path: Path,
     assert (execute(shm, script, 5, restored=3) == execute(shm, script, 5)) == (not expected)
     assert names_in_warnings(shm) == expected
     assert "Stopped looking" not in capsys.readouterr().err
+
+
+EPOCHS = """
+import torch
+from keepstep.data import Batches
+
+net, data = torch.nn.Sequential(torch.nn.Linear(1, 1), torch.nn.Dropout()), Batches(torch.ones(8, 1), 2)
+adam = torch.optim.Adam(net.parameters())
+plateau, state, noise, outcome = torch.optim.lr_scheduler.ReduceLROnPlateau(adam), {{"total": 0.0}}, 1.0, ""
+run.restore(net=net, adam=adam, plateau=plateau, data=data, state=state)
+
+def validate():
+    total = 0.0
+    for _ in range(2):
+        total += 1
+    return total
+
+def train_epoch():
+    {top}
+    total, seen = 0.0, 0
+    for batch in data:
+        (loss := net(batch * noise).sum()).backward()
+        adam.step()
+        total += loss.item()
+        seen += len(batch)
+        state["total"] += loss.item()
+        {inside}
+        run.step(total=total)
+    return total, seen
+
+{loop}:
+    total, seen = train_epoch()
+    print(total / seen)
+    {after}
+"""
+OWN_COUNT, RUN_EPOCHS = "while data.epoch < 2", "for epoch in run.epochs(2)"
+SAVED_SUM = {"top": "state['total'] = 0.0", "after": "plateau.step(state['total'])"}
+EPOCH_CASES: dict[str, tuple[str, dict[str, str]]] = {
+    "a sum that is printed": ("", {"after": "plateau.step(validate())"}),
+    "a sum for a scheduler": ("total carries", {"after": "plateau.step(total)"}),
+    "a sum for a scheduler, with run.epochs": ("total carries", {"after": "plateau.step(total)", "loop": RUN_EPOCHS}),
+    "a saved sum that the top resets": ("state['total'] carries", SAVED_SUM),
+    "a saved sum, with run.epochs": ("", SAVED_SUM | {"loop": RUN_EPOCHS}),
+    "a value that decays after each epoch": ("noise carries", {"after": "noise *= 0.9"}),
+    "a model that stays in evaluation mode": ("The model", {"top": "net.train()", "inside": "if run.steps == 1: net.eval()"}),
+    "that model, with run.epochs": ("", {"top": "net.train()", "inside": "if run.steps == 1: net.eval()", "loop": RUN_EPOCHS}),
+    "a validation after the epoch": ("", {"top": "net.train()", "after": "net.eval()"}),
+}
+
+
+@pytest.mark.parametrize("case", EPOCH_CASES)
+def test_a_warning_names_what_carries_through_an_epoch(shm: Path, tmp_path: Path, case: str) -> None:
+    beginning, pieces = EPOCH_CASES[case]
+    (tmp_path / "train.py").write_text(EPOCHS.format(**{"top": "", "inside": "", "after": "", "loop": OWN_COUNT} | pieces))
+    execute(shm, tmp_path / "train.py", last=0)
+    warnings = [" ".join(text.split()[:2]) for _, _, text in read_notes(shm, ()).values()]
+    assert warnings == ([beginning] if beginning else [])
 
 
 def test_a_warning_gives_the_remedy_by_the_second_step(shm: Path, tmp_path: Path) -> None:
