@@ -110,7 +110,8 @@ RESTORE_SCORE = (
 KEEP_SCORE_IN_CALLBACK = "Keep it in an attribute of a callback"
 UNSAVED_VARIABLE = (
     "{name} carries a value from step to step into the training, but is not saved. "
-    "So a restart sets it back. Keep it in a dict that you pass to run.restore"
+    "So a restart sets it back. Keep it in a dict that you pass to run.restore. "
+    "For the index of a batch, use run.enumerate"
 )
 _USE_EPOCHS = "write the outer loop as `for epoch in run.epochs(N):`"
 SET_AT_TOP = (
