@@ -2,8 +2,8 @@
 
 An epoch has 5 batches for each rank, with an update after every second one and after the last. Each batch is a step. After an epoch,
 and with fabric also inside it, an evaluation reads the start of another loader, which shares a generator with the first.
-Options: ``scaler`` (fabric only), ``stateful`` (torchdata's loaders), ``attributes`` (an AttributeDict), ``workers``, and
-``kill:N`` (in the step after N).
+Options: ``scaler`` (fabric only), ``stateful`` (torchdata's loaders), ``attributes`` (an AttributeDict), ``workers``,
+``hidden`` (no variable has the prepared model), and ``kill:N`` (in the step after N).
 """
 
 import hashlib
@@ -61,6 +61,8 @@ if LIBRARY == "accelerate":
     model, optimizer, schedule, loader, validation = accelerator.prepare(model, optimizer, schedule, loader, validation)
     accelerator.register_for_checkpointing(counter)
     parts = {"accelerator": accelerator}
+    if "hidden" in OPTIONS:
+        model = [model]
 else:
     from lightning.fabric import Fabric
     from lightning.fabric.plugins import MixedPrecision

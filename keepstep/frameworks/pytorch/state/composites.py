@@ -7,8 +7,7 @@ composite stays a part for the rest of its state, with a marker in place of what
 
 from __future__ import annotations
 
-import gc
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from functools import cache, partial
 from typing import Any
 
@@ -16,13 +15,13 @@ import torch
 from torch.amp.grad_scaler import GradScaler
 from torch.distributed.tensor import DTensor
 from torch.nn import Module
-from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 from torch.utils.data import DataLoader
 
+from keepstep.common.user_code import find_calls
 from keepstep.dataloading.position import FABRIC_LOADERS, LOADER
-from keepstep.frameworks.pytorch.state.sharded import fit_layout, tensor_to_node
-from keepstep.frameworks.pytorch.wrappers import unwrap_compiled
+from keepstep.frameworks.pytorch.state.sharded import fit_layout, list_parameters, tensor_to_node
+from keepstep.frameworks.pytorch.wrappers import find_ddp_modules, unwrap_compiled
 from keepstep.patches.pytorch import ACCELERATOR_PARTS, FABRIC_PARTS
 from keepstep.state.arrays import isinstance_by_name
 from keepstep.state.in_place import TreePath, format_path, is_tree, iter_leaves, leaf_at
@@ -57,7 +56,7 @@ def expand_parts(given: Mapping[str, Any]) -> dict[str, Any]:
     known_ids = set(map(_identify, parts.values()))
     holders = list(given.items())
     for holder_name, holder in holders:  # it grows, because a member may be a composite too
-        for key, wrapped in _list_members(holder):
+        for key, wrapped in _list_members(holder, given.values()):
             member = _unwrap(wrapped)
             if _identify(member) in known_ids:
                 continue
@@ -75,11 +74,11 @@ def _identify(part: Any) -> int:
     return id(unwrap_compiled(part) if isinstance(part, Module) else part)
 
 
-def _list_members(part: Any) -> Iterable[tuple[str, Any]]:
+def _list_members(part: Any, others: Collection[Any] = ()) -> Iterable[tuple[str, Any]]:
     if isinstance_by_name(part, _ACCELERATOR):
         ACCELERATOR_PARTS.check(Accelerator=part)
         prepared = {
-            "models": _add_ddp_wrappers(part._models),
+            "models": [_find_prepared(model, part, others) for model in part._models],
             "optimizers": part._optimizers,  # each brings its gradient scaler along
             "schedulers": part._schedulers,
             "loaders": part._dataloaders,
@@ -93,14 +92,28 @@ def _list_members(part: Any) -> Iterable[tuple[str, Any]]:
     return _find_leaves(part, _is_stateful) if is_tree(part) else ()
 
 
-def _add_ddp_wrappers(models: list[Module]) -> list[Module]:
-    """Return each model's DDP wrapper, if it has one. An Accelerator keeps no reference to it."""
-    ddp_by_model = {
-        id(getattr(each, "module", None)): each
-        for each in gc.get_objects()
-        if issubclass(type(each), DistributedDataParallel)
-    }
-    return [ddp_by_model.get(id(model), model) for model in models]
+def _find_prepared(model: Module, accelerator: Any, others: Collection[Any]) -> Module:
+    """Return the model's DDP wrapper, if it has one. Raises StateError.
+
+    An Accelerator keeps no reference to it. So look among the ``others`` that the script has
+    passed, and then among its variables.
+    """
+    variables = [value for call in find_calls() for value in call.variables.values()]
+    modules = (each for each in (*others, *variables) if issubclass(type(each), Module))
+    for ddp in find_ddp_modules({str(id(each)): each for each in modules}).values():
+        if ddp.module is model:
+            return ddp
+    weights = list(model.parameters())
+    trained_ids = {id(each) for held in accelerator._optimizers for each in list_parameters(held)}
+    is_trained = any(each.requires_grad and id(each) in trained_ids for each in weights)
+    is_sharded = any(isinstance(each, DTensor) for each in weights)
+    uses_ddp = accelerator.num_processes > 1 and accelerator.distributed_type.startswith("MULTI")
+    if uses_ddp and is_trained and not is_sharded:
+        raise StateError(
+            f"restore: KeepStep cannot find the {type(model).__name__} that accelerator.prepare "
+            "has returned. Pass it too: run.restore(accelerator=accelerator, model=self.model)"
+        )
+    return model
 
 
 def _find_leaves(tree: Any, is_wanted: Callable[[Any], bool]) -> Iterator[tuple[str, Any]]:

@@ -79,6 +79,12 @@ def test_a_stateful_resumes_from_a_state_that_has_no_members(warm_trainers: Warm
     assert digests(resumed) == digests(undisturbed)
 
 
+@pytest.mark.exhaustive
+def test_an_accelerator_whose_ddp_wrapper_is_out_of_sight_is_refused(warm_trainers: WarmLauncher) -> None:
+    warm_trainers.run(None, 2, "train_prepared.py accelerate hidden", [1, 1])
+    assert "cannot find the Sequential that accelerator.prepare has returned" in warm_trainers.text(0)
+
+
 class App(Stateful):
     def __init__(self) -> None:
         self.network = torch.nn.Linear(2, 1)
