@@ -113,8 +113,10 @@ def choose_remedy(remedies: Remedies, explanation: Explanation) -> str:
         return f"{remedies.by_cause[cause]}. {remedies.closing}"
     possible = [one for one in remedies.suspects if one.shown_as not in explanation.ruled_out]
     if cause is not None:
-        # State that is not saved can change any evidence, but a specific suspect is more likely.
-        possible = [one for kind in (cause, None) for one in possible if one.shown_as is kind]
+        # State that is not saved can change any evidence. It is the usual reason for other random
+        # numbers, because loaders and replay buffers draw them. But a batch is a saved loader's.
+        kinds = (None, cause) if cause is Cause.GENERATOR else (cause, None)
+        possible = [one for kind in kinds for one in possible if one.shown_as is kind]
     if len(possible) == 1:
         return f"{possible[0].advice}. {remedies.closing}"
     numbered = " ".join(f"{number}. {one.advice}." for number, one in enumerate(possible, 1))

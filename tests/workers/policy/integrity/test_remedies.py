@@ -18,8 +18,12 @@ def test_a_cause_with_one_explanation_gets_only_its_remedy() -> None:
     assert choose_remedy(LOOP, Explanation(Cause.RATE)) == f"{LOOP.by_cause[Cause.RATE]}. {LOOP.closing}"
 
 
-def test_the_suspects_of_a_cause_come_first() -> None:
-    assert list_named(LOOP, Explanation(Cause.GENERATOR)) == [Cause.GENERATOR, Cause.GENERATOR, None]
+def test_another_batch_puts_its_own_suspects_first() -> None:
+    assert list_named(TRAINER, Explanation(Cause.BATCH)) == [Cause.BATCH, Cause.BATCH, None]
+
+
+def test_other_random_numbers_put_unsaved_state_first() -> None:
+    assert list_named(LOOP, Explanation(Cause.GENERATOR)) == [None, Cause.GENERATOR, Cause.GENERATOR]
 
 
 def test_equal_evidence_shortens_the_list() -> None:
