@@ -1,6 +1,6 @@
 """Selects the evidence in a step's sample: what went into the step, beside the saved state.
 
-It never decides whether a resume differs, but it shows why. Reading it waits for no device.
+It shows why a result differs, and never spoils one that matches. Reading it waits for no device.
 """
 
 from __future__ import annotations

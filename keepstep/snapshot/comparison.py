@@ -7,7 +7,7 @@ coarse type changes neither sum, so this also works for bfloat16. It would infla
 A *sample* has a *reading* of a few elements for each value, by path. The reading's kind says what a
 difference proves. WEIGHT and ARRAY are the major arrays, and a MINOR array may be all rounding
 noise. A RATE is a learning rate. A NUMBER of a part or a HINT, which is a metric, may be a time.
-The other kinds are *evidence*, which only explains a verdict.
+The other kinds are *evidence*, which explains a difference, but never makes one.
 
 A distance's ``beyond_resolution`` is the share that the spacing of the float type cannot explain.
 Its ``trimmed`` leaves out the elements that differ most, and exists only for major arrays with many
@@ -111,6 +111,10 @@ def compare_step(
     kinds = _DECIDING_KINDS if has_arrays else (*_DECIDING_KINDS, ReadingKind.NUMBER)
     deciding = [distance for distance in distances if distance.kind in kinds]
     verification, decisive = judge_distances(deciding)
+    evidence, ruled_out = _weigh_evidence(distances)
+    # A distance between the limits may be rounding only if the step had the same inputs.
+    if verification is Verification.UNVERIFIED and evidence:
+        verification = Verification.DIFFERS
     other_paths = _find_other_differences(distances, verification, decisive)
     others = ", ".join(_describe_values(path, first, repeated) for path in other_paths)
 
@@ -125,7 +129,6 @@ def compare_step(
             detail = f"differs in {decisive.path}, but {excuse}"
             return StepComparison(Verification.UNVERIFIED, detail)
 
-    evidence, ruled_out = _weigh_evidence(distances)
     circumstances = _describe_evidence(evidence, decisive, first, repeated)
     detail = _describe_result(verification, decisive, first, repeated, circumstances)
     if verification.has_passed:

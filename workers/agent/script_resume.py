@@ -317,6 +317,7 @@ PAUSE_SHARE = 0.05  # of the time since the launch
 SHORTEST_PAUSE_S = 0.2
 LONGEST_PAUSE_S = 30.0
 LATER_STEPS = 3  # after the checkpoint, so that a restart repeats an update
+MOST_LATER_STEPS = 30  # for a script that saves again before LATER_STEPS have passed
 
 
 class CheckpointWatch:
@@ -339,7 +340,9 @@ class CheckpointWatch:
         whole: set[str] = set()
         numbers: set[int | None] = set()
         while True:
-            pause_s = PAUSE_SHARE * (time.monotonic() - started_at)
+            # Look often once there is a checkpoint, or the kill may come right after the next one.
+            is_near = has_stepped and step_by_checkpoint
+            pause_s = 0.0 if is_near else PAUSE_SHARE * (time.monotonic() - started_at)
             await asyncio.sleep(min(max(SHORTEST_PAUSE_S, pause_s), LONGEST_PAUSE_S))
             matches = await self._list_matches()
             step = self._read_step()
@@ -352,7 +355,8 @@ class CheckpointWatch:
             numbers |= {matches.get(key) for key in new}
             unchanged = new & step_by_checkpoint.keys()
             whole |= unchanged
-            is_followed = any(step >= step_by_checkpoint[key] + LATER_STEPS for key in unchanged)
+            ages = [step - step_by_checkpoint.get(key, step) for key in new] or [0]
+            is_followed = min(ages) >= LATER_STEPS or max(ages) >= MOST_LATER_STEPS
             if is_followed or (not step and (by_trainer or len(whole) > 1)):
                 return min((number for number in numbers if number is not None), default=None)
             step_by_checkpoint = {key: step_by_checkpoint.get(key, step) for key in new}

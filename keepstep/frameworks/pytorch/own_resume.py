@@ -84,12 +84,13 @@ class UpdateWatch:
             return None
         try:
             samples = self._choice.take_after(optimizer, self._before)
+            random_state = self._choice.digest_generators()
         except _SAMPLING_ERRORS:
             return None
         rate = optimizer.param_groups[0].get("lr")  # a tensor may be on the GPU
         rate = float(rate) if isinstance(rate, Real) else math.nan
         position = self._config.position
-        origin = position.generation, position.world_size, self._choice.layout
+        origin = position.generation, position.world_size, self._choice.layout, random_state
         return LoggedUpdate(step, number or 0, *origin, self._last_rate, rate), samples
 
     def check_resume(self, optimizer: Optimizer, number: int | None, updates: int) -> int | None:
@@ -129,8 +130,10 @@ class UpdateWatch:
             return sample
 
         def parse_result(update: LoggedUpdate) -> StateSample:
-            """Add the evidence of the state that the optimizer had: its count and its moment."""
+            """Add the evidence: the generators, and the optimizer's count and earlier moment."""
             sample = parse(update.after, update.rate)
+            random_state = float(update.random_state)
+            sample["the generator of torch"] = SampleReading(ReadingKind.GENERATOR, random_state)
             if update.number:
                 count = float(update.number)
                 sample["optimizer/step"] = SampleReading(ReadingKind.OPTIMIZER, count)

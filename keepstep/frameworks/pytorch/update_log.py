@@ -22,7 +22,7 @@ SEGMENT_UPDATES = 1024
 SEGMENTS = 64
 SAMPLE_BYTES = 512
 _FIRST = "first"  # this file has the job's first update, which the ring would forget
-_ENTRY = struct.Struct(f"<QQIIIdd{SAMPLE_BYTES}s{SAMPLE_BYTES}s")
+_ENTRY = struct.Struct(f"<QQIIIIdd{SAMPLE_BYTES}s{SAMPLE_BYTES}s")
 
 
 class LoggedUpdate(NamedTuple):
@@ -33,6 +33,7 @@ class LoggedUpdate(NamedTuple):
     generation: int
     world_size: int
     layout: int  # equal if samples have the same elements of the same tensors
+    random_state: int  # a checksum of torch's generators
     last_rate: float  # the learning rate of the update before; NaN if unknown
     rate: float
     before: bytes = b""

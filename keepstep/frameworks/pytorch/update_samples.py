@@ -69,6 +69,13 @@ class SampleChoice:
         arrival = torch.accelerator.current_stream(self._device).record_event()
         return SamplePair(values, len(before), arrival)
 
+    def digest_generators(self) -> int:
+        """Return a checksum of torch's generators for the CPU and for the weights' GPU."""
+        state = torch.get_rng_state()
+        is_cuda = self._device.type == "cuda"
+        offset = torch.cuda.default_generators[self._device.index].get_offset() if is_cuda else 0
+        return zlib.crc32(host_bytes(state), offset % 2**32)
+
     def count_weight_bytes(self, optimizer: Optimizer) -> int:
         views = self.select(optimizer)
         return VALUE_BYTES * sum(len(view) for (name, *_), view in views.items() if not name)

@@ -113,3 +113,11 @@ def test_packing_keeps_every_bit() -> None:
 )
 def test_tuned_kernels_excuse_only_a_small_distance(repeated: StateSample, verification: str) -> None:
     assert compare_step(BEFORE, make_sample(), repeated, has_tuned_kernels=True).verification == verification
+
+
+@pytest.mark.parametrize(("update", "verification"), [(UPDATE, "exact"), (ROUNDED, "close"), (UPDATE * 1.02, "differs")])
+def test_other_inputs_decide_only_between_the_limits(update: Any, verification: str) -> None:
+    first, repeated = (
+        make_sample(each) | {"torch": SampleReading(ReadingKind.GENERATOR, digest)} for each, digest in ((UPDATE, 1.0), (update, 2.0))
+    )
+    assert compare_step(BEFORE, first, repeated).verification == verification

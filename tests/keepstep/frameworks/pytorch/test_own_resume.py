@@ -36,12 +36,14 @@ def test_only_a_whole_resume_is_exact(warm: WarmLauncher, shm: Path, optimizer: 
 
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("optimizer", ["AdamW", "SGD"])
-@pytest.mark.parametrize(("forgotten", "cause"), [("optimizer", "optimizer"), ("schedule", "rate"), ("data", None)])
+@pytest.mark.parametrize(
+    ("forgotten", "cause"), [("optimizer", "optimizer"), ("schedule", "rate"), ("dropout", "generator"), ("data", None)]
+)
 def test_the_verdict_names_the_cause(warm: WarmLauncher, shm: Path, optimizer: str, forgotten: str, cause: str | None) -> None:
     restart(warm, shm, f"--optimizer {optimizer} --forget {forgotten}")
     explanation = read_verdict(shm, 0, warm.generation).explanation
     assert explanation.cause == cause
-    assert set(explanation.ruled_out) == {"optimizer", "rate"} - {cause}
+    assert set(explanation.ruled_out) == {"optimizer", "rate", "generator"} - {cause}
 
 
 @pytest.mark.exhaustive
@@ -94,7 +96,7 @@ def test_steps_of_sgd_go_on_from_the_checkpoint(warm: WarmLauncher, shm: Path) -
 
 
 def make_update(step: int) -> LoggedUpdate:
-    return LoggedUpdate(step, number=step, generation=0, world_size=1, layout=0, last_rate=0.1, rate=0.1)
+    return LoggedUpdate(step, number=step, generation=0, world_size=1, layout=0, random_state=0, last_rate=0.1, rate=0.1)
 
 
 def test_the_ring_forgets_old_updates_but_not_the_first(tmp_path: Path) -> None:
