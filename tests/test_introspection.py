@@ -18,6 +18,7 @@ READ_A_JOB = {
     "keepstep/launcher/preload/cold_start.py",
     "keepstep/launcher/command/import_scan.py",
     "keepstep/dataloading/seek_checks.py",
+    "keepstep/common/script_flow.py",
     "keepstep/common/script_loops.py",
     "keepstep/common/user_code.py",
     "workers/evidence/stacks.py",

@@ -176,3 +176,15 @@ def _read_bound_name(node: ast.AST) -> str | None:
         case ast.arg(name) | ast.Name(name, ast.Store()) if name != "self":
             return name
     return None
+
+
+def list_targets(statements: list[ast.stmt]) -> Iterator[ast.expr]:
+    """Yield what the statements assign to in any case."""
+    yield from (each.target for each in statements if isinstance(each, ast.AugAssign))
+    for target, _ in list_stores(statements):
+        yield from target.elts if isinstance(target, ast.Tuple) else [target]
+
+
+def count_train_calls(code: Iterable[ast.AST]) -> int:
+    calls = (node for each in code for node in ast.walk(each) if isinstance(node, ast.Call))
+    return sum(getattr(call.func, "attr", "") == "train" for call in calls)

@@ -11,7 +11,6 @@ hand-written average of weights, is the user's.
 
 from __future__ import annotations
 
-import ast
 import math
 import sys
 import weakref
@@ -21,12 +20,11 @@ from itertools import islice, pairwise
 from types import FunctionType, ModuleType, SimpleNamespace
 from typing import Any, NamedTuple
 
-from keepstep.common.script_flow import ValueFlow
+from keepstep.common.script_flow import ValueFlow, count_train_calls, list_targets
 from keepstep.common.script_loops import (
     StepLoop,
     find_best_scores,
     find_step_loops,
-    list_stores,
     read_last_name,
 )
 from keepstep.common.user_code import find_calls, user_files
@@ -208,7 +206,7 @@ class UnsavedStateWatch:
         loops = _find_loops(training) if is_own_loop else []
         # Without a position in the epoch, its top does not run twice.
         top = loops[1].top if len(loops) > 1 and training.data.list_open_passes() else []
-        set_at_top = {read_last_name(each) for each in _list_targets(top)}
+        set_at_top = {read_last_name(each) for each in list_targets(top)}
         counts_epochs = training.epochs.number is not None
         weight_names = [name for name, part in training.parts.items() if _holds_arrays(part)]
         modules = {loop.module for loop in loops}
@@ -225,8 +223,8 @@ class UnsavedStateWatch:
                 # ``_check_objects`` names the stateful ones. A restored one may be saved as a copy.
                 elif not (_is_stateful(value) or found in flow.list_restored(loops[0].node)):
                     self._carried.append(carried)
-        if top and not counts_epochs and _count_train_calls([loops[0].module]) == 1:
-            self._first_modes = training.modes.state() if _count_train_calls(top) else None
+        if top and not counts_epochs and count_train_calls([loops[0].module]) == 1:
+            self._first_modes = training.modes.state() if count_train_calls(top) else None
 
     def _check_modes(self) -> None:
         training = self._training
@@ -276,20 +274,8 @@ class UnsavedStateWatch:
         self._warn(name, carried.warning.format(name=name))
 
 
-def _list_targets(statements: list[ast.stmt]) -> Iterator[ast.expr]:
-    """Yield what the statements assign to in any case."""
-    yield from (each.target for each in statements if isinstance(each, ast.AugAssign))
-    for target, _ in list_stores(statements):
-        yield from target.elts if isinstance(target, ast.Tuple) else [target]
-
-
 def _holds_arrays(part: Any) -> bool:
     return any(is_array(each) and each.shape for each in walk_objects([part]))
-
-
-def _count_train_calls(code: Iterable[ast.AST]) -> int:
-    calls = (node for each in code for node in ast.walk(each) if isinstance(node, ast.Call))
-    return sum(getattr(call.func, "attr", "") == "train" for call in calls)
 
 
 # -- the script's variables
