@@ -125,7 +125,7 @@ def _describe_start(job: Job, first_step: int) -> str:
         return f"continues from step {first_step}"
     if job["protection"] == "own_checkpoints" or job["spec"]["restart"]["resume"]:
         return "continues from the script's own checkpoint, if it has one"
-    return "starts from its beginning"
+    return "runs the script again" if job["step"] else "starts from its beginning"
 
 
 def _find_own_address(options: LaunchOptions) -> str:
@@ -193,6 +193,8 @@ def _conclude(
         is_known = supervisor.has_shown_failure and job["state"] == "FAILED" and not job["restarts"]
         cause = "" if is_known else f": {job['message'].removesuffix('.')}"
         say(f"the run {job['name']} is {job['state']}{cause}{again}")
+        if job["rehearsal"] and job["rehearsal"]["verdict"] == "differs":
+            say("fix the cause and add --fresh. To train on as it is, leave out --rehearse")
         return FAILED
     say(f"the run {job['name']} has stopped before its end{again}")
     if interruption.wants_requeue and find_slurm_job():

@@ -34,6 +34,8 @@ def test_a_rehearsal_stops_a_script_whose_schedule_begins_again(server: Server) 
     job = rehearse(server, "new_schedule")
     assert (job["state"], job["rehearsal"]["verdict"]) == ("FAILED", "differs")
     assert "lr (0.00" in job["message"]
+    (incident,) = server.http.get(f"/api/v1/jobs/{job['id']}/incidents").json()["items"]
+    assert incident["verification"] == "differs"
 
 
 @pytest.mark.exhaustive

@@ -14,7 +14,7 @@ from keepstep.protocol.sanitizing import quote_job_text
 from keepstep.protocol.verification import Verification
 from workers.contract.messages import FailureClass, Outcome, RankReport
 from workers.contract.protection import Rehearsal
-from workers.policy.diagnosis.incidents import describe_doubt, describe_resume
+from workers.policy.diagnosis.incidents import describe_doubt, describe_resume, mark_training
 from workers.policy.diagnosis.protection import (
     DECLARED,
     SNAPSHOTS,
@@ -166,6 +166,9 @@ def stop_after_rehearsal(group: Group, ranks: Ranks, now: float) -> Stop | None:
     rehearsal = group.protection.rehearsal
     if rehearsal is None or rehearsal.verdict is not Verification.DIFFERS:
         return None
+    # Close the rehearsal's incident, so that it gets the verdict and the repeated steps.
+    if group.recovery is not None and any(rank.new_step_at for rank in ranks):
+        group = mark_training(group, ranks, now)
     return Stop(group, Ending(Outcome.FAILED, Reason.USER_ERROR, rehearsal.message))
 
 
