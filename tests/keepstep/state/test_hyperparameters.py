@@ -25,6 +25,7 @@ MakeSchedulers = Callable[[Any, int], list[Any]]  # takes the optimizer, and a l
 SCHEDULES: dict[str, MakeSchedulers] = {
     "steps": lambda o, n: [lr.MultiStepLR(o, [n // 8, n // 2], 0.5)],
     "cosine": lambda o, n: [lr.CosineAnnealingLR(o, n)],
+    "plateau, then decay": lambda o, n: [lr.LambdaLR(o, lambda step: min(1.0, max(0.0, (n - step) / 6)))],
     "from zero": lambda o, n: [lr.LambdaLR(o, lambda step: step / n)],
     "one cycle": lambda o, n: [lr.OneCycleLR(o, [group["lr"] for group in o.param_groups], total_steps=n)],
     "restarts": lambda o, n: [lr.CosineAnnealingWarmRestarts(o, n // 8, 2)],

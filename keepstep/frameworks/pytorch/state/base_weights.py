@@ -1,6 +1,6 @@
 """Leaves the weights of a quantized base model out of snapshots, because the script loads them.
 
-That applies to each frozen parameter of a tensor type that we cannot save, as in QLoRA. A snapshot
+That applies to each frozen, quantized parameter of a tensor type that we cannot save. A snapshot
 has only their fingerprints, and a restore compares those with what the script has loaded.
 """
 
@@ -23,7 +23,7 @@ from keepstep.state.tree import StateError
 # Scales come from sums, which another kind of GPU rounds differently.
 SCALE_TOLERANCE = 1e-3
 OTHER_BASE = (
-    "restore: the frozen weight {key} of {part} differs from the one in the saved training. "
+    "the frozen weight {key} of {part} differs from the one in the saved training. "
     "KeepStep does not save quantized weights, because your script loads them. Load the same "
     "revision of the base model, quantize it the same way before run.restore, and do not change "
     "it in training"
@@ -45,13 +45,20 @@ def check_base_weights(
 
 
 def list_base_weights(module: torch.nn.Module) -> list[torch.nn.Parameter]:
-    """Return the frozen parameters of a tensor type that we cannot save."""
+    """Return the frozen, quantized parameters of a tensor type that we cannot save."""
     return [
         param
         for param in module.parameters()
         if type(param) not in PLAIN_TENSOR_TYPES
         and not (param.requires_grad or is_lazy(param) or inner_tensors(param))
+        and _is_quantized(param)
     ]
+
+
+def _is_quantized(param: torch.nn.Parameter) -> bool:
+    """Training may change any other frozen weight unseen, as in a teacher's average."""
+    is_packed = hasattr(param, "quant_state")  # FSDP needs its 4 bits stored as floats
+    return is_packed or param.element_size() == 1 or not param.is_floating_point()
 
 
 class BaseWeights:
@@ -67,12 +74,15 @@ class BaseWeights:
         """Return the state without the base weights and their scales.
 
         We read the weights only at first, and after the script has replaced or changed one.
+        Raises StateError if it differs then, because no restart could load it.
         """
         weights = list_base_weights(self._module)
         versions = [(memory_span(each), each.is_inference() or each._version) for each in weights]
         if versions != self._versions:
             self._keys = self._group_keys(state, {span for span, _ in versions})
-            self.fingerprints = self._take_fingerprints(state)
+            fingerprints = self._take_fingerprints(state)
+            check_base_weights("the model", fingerprints, self.fingerprints or fingerprints)
+            self.fingerprints = fingerprints
             self._versions = versions
         left_out = {key for keys in self._keys.values() for key in keys}
         return {key: value for key, value in state.items() if key not in left_out}

@@ -44,15 +44,25 @@ REPLICATING_LIBRARIES = (
 
 
 def is_replicating(optimizer: Optimizer) -> bool:
-    """Return whether we know that equal gradients give it the same state on all ranks.
+    """Return whether equal gradients give it the same state on all ranks.
 
-    Any other one may divide its state among the ranks, as the reference Muon does. So each rank
-    saves its own, and a resize works if those turn out to be equal.
+    An unknown one may divide its state among the ranks, as the reference Muon does. Then each rank
+    lacks a part of it. Each saves its own, and a resize works if those turn out to be equal.
     """
     steps = [vars(kind)["step"] for kind in type(optimizer).__mro__ if "step" in vars(kind)]
     wrapped = [value for value in vars(optimizer).values() if isinstance(value, Optimizer)]
     is_known = all(str(step.__module__).startswith(REPLICATING_LIBRARIES) for step in steps)
-    return is_known and all(map(is_replicating, wrapped))
+    return (is_known or _has_whole_state(optimizer)) and all(map(is_replicating, wrapped))
+
+
+def _has_whole_state(optimizer: Optimizer) -> bool:
+    """Return whether it has a tensor of full size for each parameter that it trains."""
+    states = optimizer.state
+    return all(
+        param.shape in [getattr(each, "shape", None) for each in states.get(param, {}).values()]
+        for param in list_parameters(optimizer)
+        if param.requires_grad
+    )
 
 
 def load_optimizer(

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import math
 import warnings
+from collections.abc import Callable
 from typing import Any
 
 from torch.optim import Optimizer
@@ -23,6 +24,7 @@ CANNOT_CHANGE = (
     "Or train from scratch"
 )
 _COUNTERS = ("last_epoch", "last_batch_iteration")  # of torch's schedulers, and of DeepSpeed's
+_PROBED_STEPS = [2**power for power in range(24)]
 _NOT_SETTINGS = (*_COUNTERS, "step_count", "last_lr", "base_lrs", "base_values")
 
 
@@ -57,7 +59,7 @@ class BuiltSchedule:
                 reason = "it counts no steps" if is_alone else "another one changes the same rate"
                 raise StateError(CANNOT_CHANGE.format(change=changes[0], reason=reason))
             self._repeat_steps(str(changes[0]))
-        elif is_alone and _has_function(self.scheduler):
+        elif is_alone and any(map(_follows_argument, _list_functions(self.scheduler))):
             return self._follow_function()
         return changes
 
@@ -68,8 +70,7 @@ class BuiltSchedule:
         old = to_plain_value(self.scheduler.get_last_lr())
         self._repeat_steps(self._name)
         new = self._read_rates()
-        # A function that ignores its argument reads a counter, which may not be restored yet.
-        if new != self._rates and not all(map(math.isclose, old, new)):
+        if not all(map(math.isclose, old, new)):
             return [HyperparameterChange(f"{self._name}.lr", old[0], new[0], "its new schedule")]
         self._load(state, rates)
         return []
@@ -109,6 +110,15 @@ def _read_position(scheduler: Any) -> Any:
     return next((each[key] for each in members for key in _COUNTERS if key in each), None)
 
 
-def _has_function(scheduler: Any) -> bool:
+def _list_functions(scheduler: Any) -> list[Callable[[int], float]]:
     members = vars(scheduler).get("_schedulers", ())
-    return isinstance(scheduler, LambdaLR) or any(map(_has_function, members))
+    own = scheduler.lr_lambdas if isinstance(scheduler, LambdaLR) else []
+    return [*own, *(function for member in members for function in _list_functions(member))]
+
+
+def _follows_argument(function: Callable[[int], float]) -> bool:
+    """A function that ignores its argument reads a counter, which may not be restored yet."""
+    try:
+        return any(function(step) != function(0) for step in _PROBED_STEPS)
+    except (ArithmeticError, AssertionError, LookupError, ValueError):  # beyond its last step
+        return True

@@ -63,7 +63,13 @@ def test_another_weight_stops_the_restore(shm: Path, other: torch.nn.Module) -> 
         resume(shm, other)
 
 
-def test_a_weight_that_training_has_changed_stops_the_restore(shm: Path) -> None:
-    train(shm, QuantizedLayer(), changes_weight=True)
-    with pytest.raises(StateError, match="frozen weight weight of model differs"):
-        resume(shm, QuantizedLayer())
+def test_a_weight_that_training_changes_stops_the_next_snapshot(shm: Path) -> None:
+    with pytest.raises(StateError, match="frozen weight weight of the model differs"):
+        train(shm, QuantizedLayer(), changes_weight=True)
+
+
+def test_a_frozen_weight_that_is_not_quantized_is_never_left_out(shm: Path) -> None:
+    teacher = torch.nn.Linear(1, 4)
+    teacher.weight = Codes(torch.ones(4, 1), requires_grad=False)
+    with pytest.raises(StateError, match="Codes"):
+        train(shm, teacher)

@@ -37,6 +37,15 @@ def test_the_class_that_defines_step_decides(kind: Any, is_known: bool) -> None:
     assert is_replicating(kind(new_weights())) is is_known
 
 
+@pytest.mark.parametrize(("updated_count", "is_shared"), [(PARAMETERS, True), (PARAMETERS - 1, False)])
+def test_an_unknown_optimizer_is_shared_if_it_has_the_state_of_all_parameters(updated_count: int, is_shared: bool) -> None:
+    weights = [torch.nn.Parameter(torch.ones(2)) for _ in range(PARAMETERS)]
+    optimizer = OwnStep(weights, momentum=0.9)
+    sum(weights[:updated_count]).sum().backward()
+    optimizer.step()
+    assert is_replicating(optimizer) is is_shared
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(("kind", "is_known"), [(torch.optim.AdamW, True), (OwnStep, False)])
 def test_the_optimizer_inside_a_wrapper_decides(kind: Any, is_known: bool) -> None:
