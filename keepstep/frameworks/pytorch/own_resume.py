@@ -1,7 +1,7 @@
 """Finds out from the update log where a script has resumed by itself, and verifies that resume.
 
-All ranks look their first update up, so that they count the same steps. Only rank 0 logs and
-compares: its weights depend on the gradients of all ranks.
+Only rank 0 keeps a log: its weights depend on the gradients of all ranks. The others know only
+their optimizer's count, and the coordinator aligns their steps with those of rank 0.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ class UpdateWatch:
     def __init__(self, config: RankConfig) -> None:
         self._config = config
         self._log = UpdateLog(find_record(config, "updates"))
-        self._is_sampling = config.verifies
+        self._is_sampling = config.verifies and config.position.rank == 0
         self._choice: SampleChoice | None = None
         self._before: torch.Tensor | None = None
         self._last_rate = math.nan
@@ -66,8 +66,7 @@ class UpdateWatch:
 
     def finish(self, optimizer: Optimizer, step: int, number: int | None) -> None:
         """Log an update once its samples have arrived. ``number``: the optimizer's count."""
-        self._is_sampling = self._is_sampling and self._config.position.rank == 0
-        taken = self._take_update(optimizer, step, number) if self._is_sampling else None
+        taken = self._take_update(optimizer, step, number)
         if taken:
             self._downloads.append(taken)
             self._last_rate = taken[0].rate
@@ -99,7 +98,7 @@ class UpdateWatch:
         That is 0 if it has started over, and None if we cannot tell. ``number`` is the optimizer's
         own count, and ``updates`` that of this process. After a restart, this waits for the GPU.
         """
-        logged = self._log.read()
+        logged = self._log.read() if self._is_sampling else []
         has_loaded_count = (number or 0) > updates
         taken = self._take_update(optimizer, 0, number) if logged else None
         if not (taken and self._choice and self._log.first):
@@ -109,7 +108,7 @@ class UpdateWatch:
         weight_bytes = self._choice.count_weight_bytes(optimizer)
         point = match_weights(logged, self._log.first, update, weight_bytes, has_loaded_count)
         point = point or match_count(logged, number, has_loaded_count, update.layout)
-        if point.first_run is None or self._config.position.rank != 0:
+        if point.first_run is None:
             detail = "The script started over" if point.loaded_step == 0 else NOT_REPEATED
             self._publish(Verification.UNVERIFIED, None, detail)
         elif point.first_run.world_size != update.world_size:

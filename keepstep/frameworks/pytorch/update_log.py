@@ -9,9 +9,13 @@ object store gets a whole file again after each change.
 
 from __future__ import annotations
 
+import atexit
 import contextlib
 import os
 import struct
+import threading
+import time
+from collections import deque
 from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple
@@ -21,6 +25,8 @@ from keepstep.system.nfs import revalidate
 SEGMENT_UPDATES = 1024
 SEGMENTS = 64
 SAMPLE_BYTES = 512
+FLUSH_S = 0.05
+THREAD = "keepstep-updates"
 _FIRST = "first"  # this file has the job's first update, which the ring would forget
 _ENTRY = struct.Struct(f"<QQIIIIdd{SAMPLE_BYTES}s{SAMPLE_BYTES}s")
 
@@ -47,22 +53,49 @@ class UpdateLog:
         self._folder = folder
         self._segment: int | None = None
         self._file = -1
-        self.first = next(iter(_read_file(folder / _FIRST)), None)
+        self.first: LoggedUpdate | None = None  # of the job, once ``read`` has found it
+        self._unwritten: deque[LoggedUpdate] = deque(maxlen=SEGMENT_UPDATES)
+        self._has_work = threading.Event()
+        self._writing = threading.Lock()
+        self._writer: threading.Thread | None = None
 
     def read(self) -> list[LoggedUpdate]:
         """Return all updates, oldest first. Each step has only its newest run."""
+        self.first = next(iter(_read_file(self._folder / _FIRST)), None)
         files = (self._folder / str(segment) for segment in range(SEGMENTS))
         updates = [update for file in files for update in _read_file(file)] if self.first else []
         return sorted(updates, key=lambda update: (update.generation, update.step))
 
     def add(self, update: LoggedUpdate) -> None:
+        """Leave the update to a thread, so that storage that stalls does not stall training."""
+        self._unwritten.append(update)
+        self._has_work.set()
+        if self._writer is None:
+            self._writer = threading.Thread(target=self._flush_often, name=THREAD, daemon=True)
+            with contextlib.suppress(RuntimeError):  # the process may have no more threads
+                self._writer.start()
+            atexit.register(self.flush)
+
+    def _flush_often(self) -> None:
+        while self._has_work.wait():
+            time.sleep(FLUSH_S)  # each wake-up takes the GIL from training
+            self._has_work.clear()
+            self.flush()
+
+    def flush(self) -> None:
+        # A fork has no writer, and its copy of the lock may be held.
+        if self._writer and self._writer.is_alive():
+            with self._writing:
+                while self._unwritten:
+                    self._write(self._unwritten.popleft())
+
+    def _write(self, update: LoggedUpdate) -> None:
         segment, index = divmod(update.step % (SEGMENTS * SEGMENT_UPDATES), SEGMENT_UPDATES)
         entry = _ENTRY.pack(*update)
         with contextlib.suppress(OSError):  # full storage must not end a training
-            if self.first is None:
+            if self._segment is None and not _read_file(self._folder / _FIRST):
                 self._folder.mkdir(parents=True, exist_ok=True)
                 (self._folder / _FIRST).write_bytes(entry)
-                self.first = update
             if segment != self._segment:
                 self._open(segment)
             os.pwrite(self._file, entry, index * _ENTRY.size)

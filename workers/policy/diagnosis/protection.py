@@ -133,7 +133,8 @@ def warn_if_started_over(group: Group, reached_step: int | None, now: float) -> 
     ``reached_step`` is how far the job had come before the ranks' newest reports.
     """
     rank = next((rank for rank in group.ranks if rank.step), None)
-    if rank is None or group.generation.has_stepped:
+    # Of counted steps, only rank 0 knows where they go on.
+    if rank is None or group.generation.has_stepped or (rank.counted and rank.rank):
         return group
     group = group.with_generation(has_stepped=True)
     if not reached_step:

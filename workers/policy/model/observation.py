@@ -236,7 +236,16 @@ def list_rank_reports(
     # this script reports steps itself, drop those counts.
     if group.progress.reports_steps:
         reports = [report.without_counted_steps() for report in reports]
-    return tuple(sorted(reports, key=lambda report: report.rank))
+    reports.sort(key=lambda report: report.rank)
+    return tuple(_align_counted_steps(report, reports[0]) for report in reports)
+
+
+def _align_counted_steps(report: RankReport, first: RankReport) -> RankReport:
+    """Count a rank's steps from the one that rank 0 has loaded. Only that rank has a log."""
+    if report is first or not (report.counted and first.counted):
+        return report
+    offset = first.loaded_step - (report.loaded_step or 0) if first.loaded_step else 0
+    return replace(report, step=report.step and report.step + offset, loaded_step=first.loaded_step)
 
 
 SHORTEST_S = 0.5

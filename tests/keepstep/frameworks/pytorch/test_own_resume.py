@@ -1,5 +1,6 @@
 """The verdict on a script that never calls KeepStep, and resumes from its own checkpoint."""
 
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -12,6 +13,7 @@ from tests.keepstep.warm import WarmLauncher
 
 CHECKPOINT_STEP, LAST_STEP = 10, 14
 STARTED_OVER = 0
+exhaustive = partial(pytest.param, marks=pytest.mark.exhaustive)
 
 
 def train(warm: WarmLauncher, shm: Path, options: str, ranks: int = 1) -> tuple[str, int | None]:
@@ -26,9 +28,9 @@ def restart(warm: WarmLauncher, shm: Path, options: str, ranks: int = 1) -> tupl
     return train(warm, shm, options, ranks)
 
 
-@pytest.mark.exhaustive
-@pytest.mark.parametrize("optimizer", ["AdamW", "SGD"])
-@pytest.mark.parametrize("forgotten", ["nothing", "optimizer", "data", "dropout", "schedule"])
+@pytest.mark.slow
+@pytest.mark.parametrize("optimizer", [exhaustive("AdamW"), "SGD"])
+@pytest.mark.parametrize("forgotten", ["nothing", "data", *map(exhaustive, ["optimizer", "dropout", "schedule"])])
 def test_only_a_whole_resume_is_exact(warm: WarmLauncher, shm: Path, optimizer: str, forgotten: str) -> None:
     verdict = "exact" if forgotten == "nothing" else "differs"
     assert restart(warm, shm, f"--optimizer {optimizer} --forget {forgotten}") == (verdict, CHECKPOINT_STEP)
@@ -104,12 +106,13 @@ def test_the_ring_forgets_old_updates_but_not_the_first(tmp_path: Path) -> None:
     log = UpdateLog(tmp_path)
     for step in (1, 2, kept + 1):
         log.add(make_update(step))
-    reopened = UpdateLog(tmp_path)
-    assert (reopened.first.step, [update.step for update in reopened.read()]) == (1, [2, kept + 1])
+    log.flush()
+    assert ([update.step for update in log.read()], log.first.step) == ([2, kept + 1], 1)
 
 
 def test_storage_that_fails_ends_no_training(tmp_path: Path) -> None:
     (tmp_path / "a file").touch()
     log = UpdateLog(tmp_path / "a file" / "updates")
     log.add(make_update(1))
+    log.flush()
     assert log.read() == []

@@ -127,3 +127,9 @@ def test_a_script_that_is_seen_to_resume_has_its_own_checkpoints(loaded_step: in
 
 def test_a_checkpoint_that_the_first_start_loads_shows_no_resume() -> None:
     assert group_after(COUNTING_STEPS, *counted_ranks(loaded_step=30)).protection.report.level == "none"
+
+
+def test_ranks_without_a_count_go_on_from_the_step_of_rank_0() -> None:
+    first, _ = counted_ranks(loaded_step=30, step=41)
+    _, second = counted_ranks(loaded_step=None, step=11)
+    assert [each.step for each in group_after(COUNTING_STEPS, first, second).ranks] == [41, 41]
