@@ -34,7 +34,9 @@ class SampleChoice:
             (group_index, index): param
             for group_index, group in enumerate(optimizer.param_groups)
             for index, param in enumerate(group["params"])
-            if (param.requires_grad or param.grad is not None) and param.numel()
+            if (param.requires_grad or param.grad is not None)
+            and param.numel()
+            and not param.is_complex()
         }
         # A vector's update may be all rounding noise.
         matrices = [position for position, param in trained.items() if param.ndim > 1]

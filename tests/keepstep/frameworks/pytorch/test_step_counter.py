@@ -36,9 +36,10 @@ def test_each_step_counts_once(warm: WarmLauncher, shm: Path, style: str, step: 
     assert (report.step, report.loaded_step, report.restored_at) == (step, loaded, None)
 
 
-def test_a_new_optimizer_is_no_sign_of_starting_over_if_the_script_has_changed_it_before(warm: WarmLauncher, shm: Path) -> None:
+@pytest.mark.parametrize("style", ["other-weights", pytest.param("two", marks=pytest.mark.exhaustive)])
+def test_a_new_optimizer_is_no_sign_of_starting_over_if_the_script_has_changed_it_before(warm: WarmLauncher, shm: Path, style: str) -> None:
     run_and_watch(warm, shm, "rounds")
-    assert run_and_watch(warm, shm, "other-weights").report.loaded_step is None
+    assert run_and_watch(warm, shm, style).report.loaded_step is None
 
 
 def test_an_evaluation_is_work_between_steps(warm: WarmLauncher, shm: Path) -> None:
