@@ -19,7 +19,7 @@ from typing import Any
 
 from keepstep.frameworks.base import FrameworkAdapter
 from keepstep.frameworks.data_positions import DataPositions
-from keepstep.state.arrays import NNX_CLASSES, isinstance_by_name
+from keepstep.state.arrays import DCP_STATEFUL, NNX_CLASSES, isinstance_by_name
 from keepstep.state.elastic import copy_tree
 from keepstep.state.in_place import OriginalArrays, iter_leaves
 from keepstep.state.modes import ModuleModes
@@ -158,8 +158,8 @@ def _may_be_small(part: Any) -> bool:
     attributes = getattr(part, "__dict__", {}).values()
     if any(map(_has_groups, attributes)) and any(map(_is_module, attributes)):
         return False
-    is_nnx = isinstance_by_name(part, *NNX_CLASSES)
-    return not is_nnx and (hasattr(part, "load_state_dict") or is_generator(part))
+    is_excluded = isinstance_by_name(part, DCP_STATEFUL, *NNX_CLASSES)
+    return not is_excluded and (hasattr(part, "load_state_dict") or is_generator(part))
 
 
 class EpochCounter:

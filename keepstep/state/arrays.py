@@ -16,6 +16,7 @@ if TYPE_CHECKING:
     import torch
 
 SAMPLED = 64
+DCP_STATEFUL = "torch.distributed.checkpoint.stateful.Stateful"
 NNX_CLASSES = ("flax.nnx.Pytree", "flax.nnx.Object")  # the base class, and its older name
 
 

@@ -10,6 +10,7 @@ import numpy as np
 import pytest
 import torch
 from torch import nn
+from torch.distributed.checkpoint.stateful import Stateful
 from torch.utils.data import DataLoader
 from torchdata.stateful_dataloader import StatefulDataLoader
 
@@ -185,3 +186,17 @@ def test_the_last_snapshot_ignores_the_mode_of_a_test_after_training(shm: Path) 
     run.finish()
     torch_run(shm, 2).restore(model=(model := nn.Dropout()), data=Batches(4, 2))
     assert model.training
+
+
+def test_an_epoch_does_not_read_a_stateful_which_may_step_its_optimizers(shm: Path) -> None:
+    class App(Stateful):
+        def state_dict(self) -> dict[str, Any]:
+            reads.append(run.steps)
+            return {}
+
+        def load_state_dict(self, state_dict: dict[str, Any]) -> None: ...
+
+    reads: list[int] = []
+    (run := torch_run(shm)).restore(app=App())
+    next(run.epochs(1))
+    assert not reads

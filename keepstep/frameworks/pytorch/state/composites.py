@@ -23,7 +23,7 @@ from keepstep.dataloading.position import FABRIC_LOADERS, LOADER
 from keepstep.frameworks.pytorch.state.sharded import fit_layout, list_parameters, tensor_to_node
 from keepstep.frameworks.pytorch.wrappers import find_ddp_modules, unwrap_compiled
 from keepstep.patches.pytorch import ACCELERATOR_PARTS, FABRIC_PARTS
-from keepstep.state.arrays import isinstance_by_name
+from keepstep.state.arrays import DCP_STATEFUL, isinstance_by_name
 from keepstep.state.in_place import TreePath, format_path, is_tree, iter_leaves, leaf_at
 from keepstep.state.parts import (
     ATTRIBUTE_DICTS,
@@ -39,7 +39,6 @@ from keepstep.state.tree import SCALARS, StateError
 
 HELD = "keepstep:held"  # ``{HELD: None}`` stands for a member, or for one of its tensors
 _ACCELERATOR = "accelerate.Accelerator"
-_STATEFUL = "torch.distributed.checkpoint.stateful.Stateful"
 _FABRIC_MODULES, _FABRIC_OPTIMIZERS = (
     (f"lightning.fabric.wrappers.{name}", f"lightning_fabric.wrappers.{name}")
     for name in ("_FabricModule", "_FabricOptimizer")
@@ -129,13 +128,13 @@ def _is_stateful(value: Any) -> bool:
 
 def _is_trained(value: Any) -> bool:
     """Whether training changes it, and its state has torch's format, which a Stateful may not."""
-    has_own_format = isinstance_by_name(value, _STATEFUL) and not isinstance(value, Module)
+    has_own_format = isinstance_by_name(value, DCP_STATEFUL) and not isinstance(value, Module)
     return isinstance(value, Module | Optimizer | GradScaler) and not has_own_format
 
 
 def is_dcp_holder(part: Any) -> bool:
     """Whether it derives from DCP's Stateful, and is no model or optimizer itself."""
-    return isinstance_by_name(part, _STATEFUL) and not isinstance(part, Module | Optimizer)
+    return isinstance_by_name(part, DCP_STATEFUL) and not isinstance(part, Module | Optimizer)
 
 
 def _unwrap(part: Any) -> Any:
