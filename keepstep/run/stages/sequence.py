@@ -513,8 +513,9 @@ def _check_part_names(saved: SavedStage, parts: Mapping[str, Any]) -> None:
 
 
 def _mark_foreign(stages: list[SavedStage], folders: list[str]) -> None:
-    """Record from which folders the state of ``start_from`` may name files."""
+    """Record from which folders the state of ``start_from`` may name files, and drop its modes."""
     for stage in stages:
+        stage.rank_local.attached.pop("modes", None)  # it may have ended with a validation
         # An empty list marks a state from outside the project. It may name no folder, even after
         # it has passed through one of the project's jobs.
         if stage.rank_local.attached.get(SOURCE_FOLDERS) != []:

@@ -200,3 +200,11 @@ def test_an_epoch_does_not_read_a_stateful_which_may_step_its_optimizers(shm: Pa
     (run := torch_run(shm)).restore(app=App())
     next(run.epochs(1))
     assert not reads
+
+
+def test_a_start_from_another_training_keeps_the_modes_of_the_script(shm: Path) -> None:
+    (run := torch_run(shm)).restore(model=(model := nn.Dropout()))
+    model.eval()
+    run.step()
+    torch_run(shm, 1, is_foreign=True).restore(model=(model := nn.Dropout()))
+    assert model.training
