@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 import torch
+from torch.distributed.checkpoint.stateful import Stateful
 from torch.distributed.optim import ZeroRedundancyOptimizer
 from torch.optim import lr_scheduler as lr
 
@@ -27,6 +28,7 @@ SCHEDULES: dict[str, MakeSchedulers] = {
     "cosine": lambda o, n: [lr.CosineAnnealingLR(o, n)],
     "plateau, then decay": lambda o, n: [lr.LambdaLR(o, lambda step: min(1.0, max(0.0, (n - step) / 6)))],
     "from zero": lambda o, n: [lr.LambdaLR(o, lambda step: step / n)],
+    "factor": lambda o, n: [lr.MultiplicativeLR(o, lambda step: 1 - 1 / n)],
     "one cycle": lambda o, n: [lr.OneCycleLR(o, [group["lr"] for group in o.param_groups], total_steps=n)],
     "restarts": lambda o, n: [lr.CosineAnnealingWarmRestarts(o, n // 8, 2)],
     "sequential": lambda o, n: [lr.SequentialLR(o, [lr.LinearLR(o, total_iters=2), lr.CosineAnnealingLR(o, n)], [2])],
@@ -155,6 +157,27 @@ def test_a_longer_retry_has_the_rates_of_a_fresh_run(shm: Path, retry: Callable[
     assert train(shm, range(8, 10), make, length=24, rate=rate) + train(shm, range(10, 12), make, length=24, rate=rate) == expected[8:]
     (event,) = events(shm)
     assert "scheduler0." in event
+
+
+class Schedules(Stateful):
+    def __init__(self, optimizer: Any, length: int) -> None:
+        self.by_name = {"cosine": lr.CosineAnnealingLR(optimizer, length)}
+
+    def step(self) -> None:
+        self.by_name["cosine"].step()
+
+    def state_dict(self) -> dict[str, Any]:
+        return self.by_name["cosine"].state_dict()
+
+    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+        self.by_name["cosine"].load_state_dict(state_dict)
+
+
+def test_a_longer_retry_finds_a_scheduler_in_the_dict_of_a_stateful(shm: Path, retry: Callable[[], None]) -> None:
+    expected = train(shm, range(12), lambda o, n: [Schedules(o, n)], length=24)
+    train(shm, range(8), lambda o, n: [Schedules(o, n)], length=8)
+    retry()
+    assert train(shm, range(8, 12), lambda o, n: [Schedules(o, n)], length=24) == expected[8:]
 
 
 def test_a_plateau_schedule_keeps_its_progress_and_takes_new_settings(shm: Path, retry: Callable[[], None]) -> None:

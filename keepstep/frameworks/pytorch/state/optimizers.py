@@ -16,6 +16,7 @@ from typing import Any
 import torch
 from torch.optim import Optimizer, RMSprop
 
+from keepstep.frameworks.pytorch.state.composites import is_dcp_holder
 from keepstep.frameworks.pytorch.state.schedules import BuiltSchedule, assign_setting
 from keepstep.frameworks.pytorch.state.sharded import (
     allocate_tensor,
@@ -33,7 +34,7 @@ from keepstep.state.hyperparameters import (
     rescale_rate,
     to_plain_value,
 )
-from keepstep.state.in_place import format_path, write_in_place
+from keepstep.state.in_place import format_path, iter_leaves, write_in_place
 from keepstep.state.saved_arrays import ReadBatch, SavedArray, load_tree
 
 # The optimizers of these libraries, and their wrappers, make the same update on each rank.
@@ -335,8 +336,8 @@ def _list_rate_copies(scheduler: Any) -> Iterator[list[Any]]:
 def _list_parts_and_attributes(parts: Mapping[str, Any]) -> dict[str, Any]:
     """Return by name the objects among which to look for optimizers and schedulers.
 
-    These are the parts, and the attributes of parts such as a DeepSpeed engine. An object with
-    several names keeps only the first.
+    These are the parts, the attributes of parts such as a DeepSpeed engine, and what the containers
+    of a Stateful hold. An object with several names keeps only the first.
     """
     objects = dict(parts)
     for name, part in parts.items():
@@ -344,6 +345,8 @@ def _list_parts_and_attributes(parts: Mapping[str, Any]) -> dict[str, Any]:
             objects |= {
                 f"{name}.{key}": value for key, value in getattr(part, "__dict__", {}).items()
             }
+        for path, leaf in iter_leaves(vars(part), (name,)) if is_dcp_holder(part) else ():
+            objects[".".join(map(str, path))] = leaf
     first_names: dict[int, str] = {}
     for name, value in objects.items():
         # An optimizer and its wrappers count as one.

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from typing import Any
 
 from torch.optim import Optimizer
-from torch.optim.lr_scheduler import LambdaLR, LRScheduler, ReduceLROnPlateau
+from torch.optim.lr_scheduler import LambdaLR, LRScheduler, MultiplicativeLR, ReduceLROnPlateau
 
 from keepstep.state.elastic import copy_tree
 from keepstep.state.hyperparameters import HyperparameterChange, find_changes, to_plain_value
@@ -59,7 +59,7 @@ class BuiltSchedule:
                 reason = "it counts no steps" if is_alone else "another one changes the same rate"
                 raise StateError(CANNOT_CHANGE.format(change=changes[0], reason=reason))
             self._repeat_steps(str(changes[0]))
-        elif is_alone and any(map(_follows_argument, _list_functions(self.scheduler))):
+        elif is_alone and _has_function(self.scheduler):
             return self._follow_function()
         return changes
 
@@ -110,10 +110,12 @@ def _read_position(scheduler: Any) -> Any:
     return next((each[key] for each in members for key in _COUNTERS if key in each), None)
 
 
-def _list_functions(scheduler: Any) -> list[Callable[[int], float]]:
+def _has_function(scheduler: Any) -> bool:
+    """Return whether its rates, or those of a member, follow from a function of the step."""
+    if isinstance(scheduler, LambdaLR):
+        return any(map(_follows_argument, scheduler.lr_lambdas))
     members = vars(scheduler).get("_schedulers", ())
-    own = scheduler.lr_lambdas if isinstance(scheduler, LambdaLR) else []
-    return [*own, *(function for member in members for function in _list_functions(member))]
+    return isinstance(scheduler, MultiplicativeLR) or any(map(_has_function, members))
 
 
 def _follows_argument(function: Callable[[int], float]) -> bool:
