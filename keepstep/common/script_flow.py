@@ -27,7 +27,7 @@ class Variable(NamedTuple):
 
 
 _TRAINING = Variable(None, "<training>")
-_POSITION = Variable(None, "<position>")  # ``run.steps`` and ``data.epoch``
+_POSITION = Variable(None, "<position>")  # ``run.steps``, ``data.epoch``, the restored step
 _RESTORED = Variable(None, "<restored>")
 _Flow = tuple[set[Variable], Variable]  # the sources, and their target
 
@@ -146,6 +146,8 @@ class ValueFlow:
         own = {self._name(code)} if read_last_name(code) else set()
         match code:
             case ast.Attribute(_, "steps" | "epoch"):
+                return {_POSITION}
+            case ast.Attribute(owner, "step") if read_last_name(owner) != "self":
                 return {_POSITION}
             case ast.Call(ast.Attribute(_, "restore")):
                 return {_RESTORED}

@@ -205,6 +205,11 @@ CASES: dict[str, tuple[list[str], dict[str, str]]] = {
     ),
     "counter in a helper's argument": (["count"], {"setup": "count = 0", "body": "count += 1; train(scale=1 / count)"}),
     "counter that starts at the step": ([], {"after": "count = run.steps", "body": "count += 1; train(scale=1 / count)"}),
+    "counter that starts at the restored step": ([], {"after": "count = found.step", "body": "count += 1; train(scale=1 / count)"}),
+    "counter from the call of restore": (
+        [],
+        {"restore": "count = run.restore(**parts).step", "body": "count += 1; train(scale=1 / count)"},
+    ),
     "counter in a saved dict": ([], {"setup": "parts['state'] = state = {'n': 0}", "body": "state['n'] += 1; train(scale=state['n'])"}),
     "counter in another dict": (["other['n']"], {"setup": "other = {'n': 0}", "body": "other['n'] += 1; train(scale=other['n'])"}),
     "index of a batch": (
