@@ -3,12 +3,14 @@
 A variable "carries" if a loop reads it before it sets it, and computes its next value from it. It
 reaches training if it flows into a gradient, a scheduler's ``step``, a learning rate, a part that
 ``run.step`` gets, or a comparison that ends a loop. Flows ignore the order of the statements.
+So they end at a name with several uses, and do not enter a function with several callers.
 """
 
 from __future__ import annotations
 
 import ast
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections import Counter
+from collections.abc import Collection, Iterable, Iterator, Mapping, Set
 from typing import Any, NamedTuple
 
 from keepstep.common.script_loops import list_stores, read_last_name, walk_scope
@@ -41,13 +43,18 @@ class ValueFlow:
         functions = [node for node in ast.walk(module) if isinstance(node, ast.FunctionDef)]
         self._part_names = part_names
         self._variables = variables
-        self._functions = {function.name: function for function in functions}
+        calls = Counter(
+            ast.unparse(node.func).removeprefix("self.")
+            for node in ast.walk(module)
+            if isinstance(node, ast.Call)
+        )
+        self._functions = {each.name: each for each in functions if calls[each.name] == 1}
         self._scopes = {node: function for function in functions for node in walk_scope(function)}
         self._locals = {(scope, _read_bound_name(node)) for node, scope in self._scopes.items()}
         self._flows = {node: list(self._list_flows(node)) for node in ast.walk(module)}
 
-    def find_carried(self, loop: ast.AST, step_loop: ast.AST) -> set[Variable]:
-        """Return the variables that ``loop`` carries. ``step_loop`` is the innermost one."""
+    def find_carried(self, loop: ast.AST, step_loop: ast.AST, outer: ast.AST) -> set[Variable]:
+        """Return what ``loop`` carries. ``step_loop`` is the innermost, ``outer`` the outermost."""
         changed = {target for node in ast.walk(loop) for _, target in self._flows[node]}
         candidates = changed.intersection(self._list_exposed(loop, set()))
         carried = {each for each in candidates if each in self._reach(each, self._flows)}
@@ -56,19 +63,33 @@ class ValueFlow:
                 carried.add(self._name(index))
         # A counter that starts from the restored position needs no saving.
         carried -= self._reach(_POSITION, self._flows.keys() - set(ast.walk(step_loop)))
-        return {each for each in carried if _TRAINING in self._reach(each, self._flows)}
+        reused = self._find_reused(outer)
+        return {each for each in carried if _TRAINING in self._reach(each, self._flows, reused)}
+
+    def _find_reused(self, outer: ast.AST) -> set[Variable]:
+        """Return the variables that training gives an unrelated value in several places."""
+        beside = {node for node in self._flows if self._scopes.get(node) is self._scopes.get(outer)}
+        counts = Counter(
+            target
+            for node in self._flows.keys() - beside | set(ast.walk(outer))
+            for sources, target in self._flows[node]
+            if target not in sources and target.name.isidentifier()
+        )
+        return {variable for variable, count in counts.items() if count > 1}
 
     def list_restored(self, step_loop: ast.AST) -> set[Variable]:
         """Return the variables that the script takes from the restored state before the loop."""
         return self._reach(_RESTORED, self._flows.keys() - set(ast.walk(step_loop)))
 
-    def _reach(self, origin: Variable, nodes: Iterable[ast.AST]) -> set[Variable]:
-        """Return all that ``origin`` flows into through these nodes."""
+    def _reach(
+        self, origin: Variable, nodes: Iterable[ast.AST], avoided: Set[Variable] = frozenset()
+    ) -> set[Variable]:
+        """Return all that ``origin`` flows into through these nodes, but not beyond ``avoided``."""
         flows = [flow for node in nodes for flow in self._flows[node]]
         reached: set[Variable] = set()
         newest = {origin}
         while newest:
-            newest = {target for sources, target in flows if sources & newest} - reached
+            newest = {target for sources, target in flows if sources & (newest - avoided)} - reached
             reached |= newest
         return reached
 
@@ -99,6 +120,8 @@ class ValueFlow:
                     yield from self._assign(target, value)
             case ast.AugAssign(target):
                 yield from self._assign(target, node)
+            case ast.For(target):
+                yield from self._assign(target, ast.Pass())
             case ast.NamedExpr(target, value) | ast.AnnAssign(target, _, ast.expr() as value):
                 yield from self._assign(target, value)
             case ast.Return(ast.expr() as value) if node in self._scopes:

@@ -115,7 +115,7 @@ _USE_EPOCHS = "write the outer loop as `for epoch in run.epochs(N):`"
 SET_AT_TOP = (
     "{name} carries a value from step to step into the training, and the top of an epoch sets it. "
     "A restart inside the epoch sets it again, which changes the result. "
-    f"Keep it in a dict that you pass to run.restore, and {_USE_EPOCHS}"
+    "Keep it in a dict that you pass to run.restore"
 )
 MODE_AT_TOP = (
     "The model has changed its mode inside an epoch, and only the top of an epoch calls train(). "
@@ -208,16 +208,17 @@ class UnsavedStateWatch:
         top = loops[1].top if len(loops) > 1 and training.data.list_open_passes() else []
         set_at_top = {read_last_name(each) for each in list_targets(top)}
         counts_epochs = training.epochs.number is not None
+        top_warning = SET_AT_TOP if counts_epochs else f"{SET_AT_TOP}, and {_USE_EPOCHS}"
         weight_names = [name for name, part in training.parts.items() if _holds_arrays(part)]
         modules = {loop.module for loop in loops}
         flows = {module: ValueFlow(module, weight_names, variables) for module in modules}
         for loop in loops:
             flow = flows[loop.module]
-            for found in flow.find_carried(loop.node, loops[0].node):
+            for found in flow.find_carried(loop.node, loops[0].node, loops[-1].node):
                 _, variable, member = found
                 carried = _Carried(variable, member, UNSAVED_VARIABLE)
                 if (member or variable) in set_at_top and not (member and counts_epochs):
-                    self._warn_about(carried._replace(warning=SET_AT_TOP), variables)
+                    self._warn_about(carried._replace(warning=top_warning), variables)
                 elif (value := carried.read(variables)) is None or is_number(value):
                     self._carried.append(carried._replace(first_value=value))
                 # ``_check_objects`` names the stateful ones. A restored one may be saved as a copy.

@@ -300,6 +300,10 @@ EPOCH_CASES: dict[str, tuple[str, dict[str, str]]] = {
     "a sum that is printed": ("", {"after": "plateau.step(validate())"}),
     "a sum for a scheduler": ("total carries", {"after": "plateau.step(total)"}),
     "a sum for a scheduler, with run.epochs": ("total carries", {"after": "plateau.step(total)", "loop": RUN_EPOCHS}),
+    "a name that validation uses again": ("", {"after": "total = validate(); plateau.step(total)"}),
+    "an index that validation uses again": ("", {"inside": "for seen in range(2):\n            if seen > 0: break"}),
+    "a printed mean under the name of the loss": ("", {"inside": "loss = total / seen"}),
+    "a function that also validates": ("", {"after": "if False: plateau.step(train_epoch()[0])"}),
     "a saved sum that the top resets": ("state['total'] carries", SAVED_SUM),
     "a saved sum, with run.epochs": ("", SAVED_SUM | {"loop": RUN_EPOCHS}),
     "a value that decays after each epoch": ("noise carries", {"after": "noise *= 0.9"}),
@@ -316,6 +320,13 @@ def test_a_warning_names_what_carries_through_an_epoch(shm: Path, tmp_path: Path
     execute(shm, tmp_path / "train.py", last=0)
     warnings = [" ".join(text.split()[:2]) for _, _, text in read_notes(shm, ()).values()]
     assert warnings == ([beginning] if beginning else [])
+
+
+def test_a_script_with_run_epochs_gets_no_advice_to_use_it(shm: Path, tmp_path: Path) -> None:
+    (tmp_path / "train.py").write_text(EPOCHS.format(top="", inside="", after="plateau.step(total)", loop=RUN_EPOCHS))
+    execute(shm, tmp_path / "train.py", last=0)
+    ((_, _, text),) = read_notes(shm, ()).values()
+    assert "run.epochs" not in text
 
 
 def test_a_warning_gives_the_remedy_by_the_second_step(shm: Path, tmp_path: Path) -> None:
