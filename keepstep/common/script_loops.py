@@ -145,6 +145,7 @@ class StepLoop(NamedTuple):
     start: str  # the last name in the first argument of ``range(start, end)``, if it has one
     # The first place after the step or the inner loop that changes a part, or has ``run.phase``.
     work: str | None
+    exits: list[int]  # the lines after the step or the inner loop that leave this one
     top: list[ast.stmt]  # the statements before its inner loop, also in a function that it calls
     node: ast.AST
     module: ast.AST
@@ -188,6 +189,7 @@ def find_step_loops(
                     is_fixed=is_fixed,
                     start=_read_range_start(parent),
                     work=work_places[0] if work_places else None,
+                    exits=[line for line in _list_exits(parent.body) if line > user_frame.line],
                     top=top,
                     node=parent,
                     module=_parse(source or ""),
@@ -196,6 +198,16 @@ def find_step_loops(
             work_places = []
             top = []
     return loops
+
+
+def _list_exits(statements: list[ast.stmt]) -> Iterator[int]:
+    """Yield the lines that leave the loop around the statements, unless the job is stopped."""
+    for statement in statements:
+        match statement:
+            case ast.Break() | ast.Return():
+                yield statement.lineno
+            case ast.If(test, body, orelse) if read_last_name(test) != "should_stop":
+                yield from _list_exits(body + orelse)
 
 
 def _read_range_start(loop: ast.AST) -> str:

@@ -134,6 +134,7 @@ class LoaderPosition(ABC):
         self.only_whole_passes = True
         self.began_at_end = False  # the first pass had no batch left
         self.before_fetch: list[Callable[[], None]] = []  # each is called only once
+        self.pass_start = 0  # the batch of its epoch at which the newest ``run.enumerate`` began
         self._pid = os.getpid()
         self._training_thread = threading.get_ident()
         self._fetching_thread: int | None = None  # if it is not the training thread
@@ -159,6 +160,10 @@ class LoaderPosition(ABC):
     def is_pass_open(self) -> bool:
         """Return whether the first pass after a restart would be the rest of the current one."""
         return not (self.is_between_epochs() or self.is_endless())
+
+    def continues_pass(self, earlier: int) -> bool:
+        """Return whether training has moved on from batch ``earlier``, within the same pass."""
+        return earlier < self.used() and not max(1, earlier) <= self._last_pass_end < self.used()
 
     @property
     def is_threaded(self) -> bool:
@@ -277,7 +282,7 @@ class BatchesPosition(LoaderPosition):
         return True
 
     def count_resumed_batches(self) -> int:
-        return int(self._loader().state_dict()["sample"] // self._loader().batch_size)
+        return int(self._loader().remaining()[1].start)
 
     def is_endless(self) -> bool:
         return bool(self._loader().is_endless)

@@ -90,6 +90,19 @@ class DataPositions:
         """Return the names of the loaders whose current pass a restart would continue."""
         return [name for name, position in self._positions.items() if position.is_pass_open()]
 
+    def follow_passes(self, earlier: Mapping[str, int] | None) -> dict[str, int]:
+        """Return the last used batch of each loader that has continued its ``earlier`` pass.
+
+        ``earlier`` is a result of this method. With None, take all open passes.
+        """
+        if earlier is None:
+            return {name: self._positions[name].used() for name in self.list_open_passes()}
+        return {
+            name: position.used()
+            for name, position in self._positions.items()
+            if name in earlier and position.continues_pass(earlier[name])
+        }
+
     def list_holders(self) -> set[str]:
         """Return the names of the parts that are a loader, or hold one."""
         return {each for name, _ in self._loaders for each in (name, name.rpartition(".")[0])}
@@ -136,6 +149,7 @@ class DataPositions:
             name: {
                 "batches_per_step": position.batches_per_step,
                 "generator": self._read_generator(position),
+                "pass_start": position.pass_start,
             }
             for name, position in self._positions.items()
         }
@@ -145,6 +159,7 @@ class DataPositions:
         for name in state.keys() & self._positions.keys():
             position = self._positions[name]
             position.batches_per_step = state[name].get("batches_per_step", 1)
+            position.pass_start = state[name].get("pass_start", 0)
             if isinstance(position, StatefulPosition):
                 position.restore_generator(state[name].get("generator"))
         self.epoch_ends.begin()

@@ -41,7 +41,7 @@ from keepstep.protocol.rank_config import RankConfig
 from keepstep.protocol.reasons import EventReason
 from keepstep.protocol.report import NEVER_RESTORES, RankPhase, Source
 from keepstep.run.agent_link import AgentLink
-from keepstep.run.script_warnings import UnsavedStateWatch, check_loops
+from keepstep.run.script_warnings import UnsavedStateWatch, check_loops, find_loops
 from keepstep.run.snapshots import SAVE_ERRORS, Snapshotter
 from keepstep.run.stage_proof import StageProof
 from keepstep.run.stages.caller import StageCaller, find_caller
@@ -211,7 +211,8 @@ class Run:
 
         Loop over your data inside. A restart continues inside its epoch, and the code before the
         epoch's first batch takes effect only once. If the job is stopped, the loop ends. Inside an
-        epoch, ``step`` then raises SystemExit. Raises StateError before ``restore``.
+        epoch, ``step`` then raises SystemExit. If a ``break`` has ended the training, only a
+        greater ``count`` continues it. Raises StateError before ``restore``.
         """
         if self.training is None:
             raise StateError("run.epochs: call run.restore first, with your model and your data")
@@ -220,7 +221,8 @@ class Run:
         if epochs.number is None and training.settings.is_other_job and not training.has_stepped:
             epochs.count_from_data()
         epochs.number = epochs.number or 0
-        while epochs.number < count and not self.should_stop:
+        epochs.count = count
+        while epochs.has_next(training.settings.is_other_job) and not self.should_stop:
             epochs.begin()
             yield epochs.number
             epochs.end()
@@ -269,7 +271,8 @@ class Run:
     def enumerate(self, loader: Iterable[Any], start: int = 0) -> Iterator[tuple[int, Any]]:
         """Like Python's ``enumerate``, but continue the count if a restart continues the epoch.
 
-        Raises StateError unless you have passed the loader to ``restore``.
+        Use it for the loop that trains. Raises StateError unless you have passed the loader
+        to ``restore``.
         """
         position = find_position(getattr(loader, "keepstep_batches", loader))
         if position is None:
@@ -277,7 +280,11 @@ class Run:
                 "run.enumerate: KeepStep sees no position in this loader. Pass it to run.restore, "
                 "and put wrappers such as tqdm around run.enumerate"
             )
-        return enumerate(loader, start + position.count_resumed_batches())
+        skipped = position.count_resumed_batches()
+        # Batches also goes on after a ``break``, but that is a new loop with its own count.
+        if position.handed_out or skipped < position.pass_start:
+            position.pass_start = skipped
+        return enumerate(loader, start + skipped - position.pass_start)
 
     def phase(self, name: str) -> AbstractContextManager[None]:
         """Announce long work between steps, so that KeepStep does not take it for a hang.
@@ -542,7 +549,9 @@ class Run:
         is_safe = training.is_at_safe_point or not (is_regular or is_stopping)
         # A script that has not seen ``should_stop`` may have ended in the middle of a step.
         may_be_in_step = is_stopping and self._stop.state is not StopState.SEEN
-        if self._has_saved_last_step() or not is_safe or may_be_in_step:
+        # Inside its loop, we cannot know whether the script will break or go on.
+        is_in_epoch = has_loop_ended and training.epochs.count and find_loops(training)
+        if self._has_saved_last_step() or not is_safe or may_be_in_step or is_in_epoch:
             return
         # Many loops take a batch before they notice their end. Only a job that extends this one
         # would miss it, and that gets a warning.
@@ -554,6 +563,8 @@ class Run:
                 text = LAST_STEP_CHANGED.format(step=training.job_steps)
                 self._agent.warn(EventReason.SNAPSHOTS_DEGRADED, "changed", text)
             return
+        if not (is_stopping or sys.exc_info()[0]):  # a script may also save after an error
+            training.epochs.leave()
         with self._agent.phase(RankPhase.SAVE):
             self._snapshots.take_last(is_regular, is_final=not is_stopping)
 

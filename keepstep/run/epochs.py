@@ -37,10 +37,10 @@ from keepstep.state.tree import CAPTURE_ERRORS, StateError, flatten_tree
 MAX_SMALL_SIZE = 100_000  # elements of arrays, plus characters of other values
 _FILL_ALL = RankLocalState()  # makes ``OriginalArrays`` fill each array in place
 NO_POSITION = (
-    "run.step: this epoch of run.epochs has several steps, but KeepStep sees no position in it. "
-    "A restart would skip the rest of the epoch. Pass the data to run.restore, and write "
-    "`for batch in data:`. That takes Batches or its loader, a StatefulDataLoader, or a loader "
-    "from accelerate. With other data, write `while run.steps < N:`"
+    "run.step: the steps of this epoch do not follow one pass over saved data, so a restart could "
+    "not find its place. Pass the data to run.restore, and give each epoch one `for batch in "
+    "data:`. Make two loops two epochs: `data = (first, second)[epoch % 2]`. Data without a "
+    "position needs `while run.steps < N:`, and a prefetcher needs keepstep.data.set_prefetch_depth"
 )
 NO_COUNT = (
     "run.epochs: the saved state comes from a script that did not use run.epochs, "
@@ -170,10 +170,12 @@ class EpochCounter:
         self._data = data
         self._small = small
         self.number: int | None = None  # the running epoch, or else the next. None without a loop
+        self.count = 0  # of the newest loop
+        self._left_count = 0  # of a loop that the script has left early, to end the training
         self._start: dict[str, Any] | None = None  # the small state, while an epoch runs
         self._restored_loaders: list[str] = []  # see ``state``
-        self._steps = 0  # in the running epoch
-        self._has_position = False  # a step has ended inside a pass
+        # The passes that all steps of the running epoch have followed. None before its first step.
+        self._passes: dict[str, int] | None = None
 
     @property
     def is_inside_pass(self) -> bool:
@@ -186,9 +188,23 @@ class EpochCounter:
         if self.number is None:
             raise StateError(NO_COUNT)
 
+    def has_next(self, is_other_job: bool) -> bool:
+        """Return whether an epoch is left, and no ``break`` has ended the loop before a restart."""
+        # Inside a pass, the script checks its limit again, and a retry may have raised that.
+        has_left = self.count <= self._left_count and not (is_other_job and self._restored_loaders)
+        return (self.number or 0) < self.count and not has_left
+
+    def leave(self) -> None:
+        """Record that the training is over, if a ``break`` has followed the steps of an epoch."""
+        if self._start and self._passes is not None:
+            self._left_count = self.count
+            if not self._passes or self._passes.keys() - self._data.list_open_passes():
+                self.end()
+
     def begin(self) -> None:
+        self._left_count = 0
         skipped = self._data.list_holders()
-        self._steps = 0
+        self._passes = dict.fromkeys(self._restored_loaders, 0) or None
         if self._start and self._restored_loaders:
             start = unpack_sequences(copy_tree(self._start), self._adapter.from_node)
             self._data.call_before_fetch(self._restored_loaders, self._small.rewind(start, skipped))
@@ -199,9 +215,10 @@ class EpochCounter:
 
     def step_finished(self) -> None:
         """Raise StateError if a restart could not find its place in the running epoch."""
-        self._steps += 1
-        self._has_position = self._has_position or self.is_inside_pass
-        if self._start and self._steps > 1 and not self._has_position:
+        was_outside = self._passes == {}
+        self._passes = self._data.follow_passes(self._passes)
+        # One step outside the passes may be the last line of the epoch.
+        if self._start and not self._passes and (was_outside or self.is_inside_pass):
             raise StateError(NO_POSITION)
 
     def end(self) -> None:
@@ -212,13 +229,18 @@ class EpochCounter:
         """Return the epoch to continue, and for one that has begun, its start and its loaders."""
         loaders = self._restored_loaders or self._data.list_open_passes()
         if not self._start or self.number is None:
-            return {"number": self.number}
-        if not loaders:  # the epoch's only step is its last line
-            return {"number": self.number + bool(self._steps)}
-        return {"number": self.number, "start": self._start, "loaders": loaders}
+            return {"number": self.number, "left": self._left_count}
+        if not loaders:  # a step outside a pass is the epoch's last line
+            return {"number": self.number + (self._passes is not None)}
+        return {
+            "number": self.number,
+            "left": self._left_count,
+            "start": self._start,
+            "loaders": loaders,
+        }
 
     def load(self, state: Mapping[str, Any]) -> None:
         self.number = state.get("number")
+        self._left_count = state.get("left", 0)
         self._start = state.get("start")
         self._restored_loaders = state.get("loaders", [])
-        self._has_position = bool(self._restored_loaders)

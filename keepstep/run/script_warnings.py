@@ -50,6 +50,11 @@ MISCOUNTED_LOOP = (
     "run.step: the loop at {place} counts epochs, but starts at a number of steps. "
     f"After a restart, it would end too early. {COUNT_EPOCHS}"
 )
+EXIT_AFTER_STEP = (
+    "run.step: line {line} leaves the loop at {place} after run.step. A restart from that step "
+    "would skip it, and train on. Move its `if` to the top of that loop. For a limit of batches, "
+    "use the index from run.enumerate"
+)
 EMPTY_PASS = (
     "Training resumed after the last batch of an epoch, so the loader's first pass was empty. "
     "Check that the loop at {place} ran once for each epoch. "
@@ -60,7 +65,7 @@ EMPTY_PASS = (
 def check_loops(training: Training, agent: AgentLink, generation: int) -> None:
     """Read the loops around ``run.step``, before its first step counts. Raises StateError."""
     epoch_ends = training.data.epoch_ends
-    loops = _find_loops(training)
+    loops = find_loops(training)
     for inner, loop in pairwise(loops):
         if loop.start == "steps" and inner.is_for:
             raise StateError(MISCOUNTED_LOOP.format(place=loop.place))
@@ -70,6 +75,8 @@ def check_loops(training: Training, agent: AgentLink, generation: int) -> None:
     # The innermost loop comes first. If snapshots can wait past the end of an epoch, a restart
     # cannot skip the work in the outer loops.
     counts_epochs = training.epochs.number is not None
+    if counts_epochs and loops and loops[0].exits:
+        raise StateError(EXIT_AFTER_STEP.format(line=loops[0].exits[0], place=loops[0].place))
     can_delay = epoch_ends.can_delay() or (counts_epochs and training.epochs.is_inside_pass)
     for loop in loops[:1] if can_delay else loops:
         if loop.work:
@@ -87,7 +94,8 @@ def check_loops(training: Training, agent: AgentLink, generation: int) -> None:
         agent.warn(EventReason.STATE_CHANGED, outer.place, EMPTY_PASS.format(place=outer.place))
 
 
-def _find_loops(training: Training) -> list[StepLoop]:
+def find_loops(training: Training) -> list[StepLoop]:
+    """Return the script's loops around its current call, innermost first, within the stage."""
     try:
         return find_step_loops(find_calls(), training.parts.values(), training.stage.caller.loops)
     except RecursionError:  # a huge expression
@@ -203,7 +211,7 @@ class UnsavedStateWatch:
         is_own_loop = training.owners is None
         remedy = RESTORE_SCORE if is_own_loop else KEEP_SCORE_IN_CALLBACK
         self._carried = list(_find_scores(variables, f"{UNSAVED_SCORE} {remedy}"))
-        loops = _find_loops(training) if is_own_loop else []
+        loops = find_loops(training) if is_own_loop else []
         # Without a position in the epoch, its top does not run twice.
         top = loops[1].top if len(loops) > 1 and training.data.list_open_passes() else []
         set_at_top = {read_last_name(each) for each in list_targets(top)}

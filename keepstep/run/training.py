@@ -230,9 +230,10 @@ class Training:
         for listener in self._listeners:
             listener.step_finished()
         self.modes.record()
-        self.epochs.step_finished()
         self.weights.step_finished()
         self.window.step_finished()
+        if not self.window.steps:  # no restart begins inside a window
+            self.epochs.step_finished()
 
     def _end_restore(self) -> None:
         """Let go of the restored state, and give the warnings that have waited for a step."""

@@ -1,6 +1,7 @@
 """``run.epochs``: a loop over epochs ends as an undisturbed one does, wherever it was interrupted."""
 
 import random
+import runpy
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from pathlib import Path
@@ -46,6 +47,7 @@ LOADERS: dict[str, Callable[[], Any]] = {
     "stream": lambda: StatefulDataLoader(Stream(), 2),
     "accelerate": prepared_loader,
 }
+LOADER_NAMES = ["batches", "stateful", "stream", pytest.param("accelerate", marks=pytest.mark.exhaustive)]
 
 
 def train(run: Run, loader: str = "batches", epochs: int = 3, dies_after: int = 0, read: Callable[[Any], Iterable[Any]] = iter) -> str:
@@ -94,7 +96,7 @@ def interrupt(shm: Path, **options: Any) -> Run:
 
 
 @pytest.mark.parametrize("dies_after", [2, 6, 8, 9])
-@pytest.mark.parametrize("loader", ["batches", "stateful", "stream", pytest.param("accelerate", marks=pytest.mark.exhaustive)])
+@pytest.mark.parametrize("loader", LOADER_NAMES)
 def test_a_resumed_loop_ends_like_an_undisturbed_one(shm: Path, other_shm: Path, loader: str, dies_after: int) -> None:
     assert train(interrupt(shm, loader=loader, dies_after=dies_after), loader) == train(torch_run(other_shm), loader)
     assert not note_texts(shm, "StateChanged") + note_texts(shm, "WorkSkipped") + note_texts(shm, "LoopStartsOver")
@@ -123,10 +125,11 @@ def test_an_epoch_of_one_step_needs_no_data(shm: Path) -> None:
             epochs.append(epoch)
             run.step()
             if run.steps == dies_after:
-                break
+                raise Killed
         return epochs
 
-    list_epochs(plain_run(shm), dies_after=2)
+    with suppress(Killed):
+        list_epochs(plain_run(shm), dies_after=2)
     assert list_epochs(resumed_run(shm, 2), dies_after=0) == [0, 1, 2, 3]
 
 
@@ -134,8 +137,55 @@ def test_an_inner_loop_without_a_position_is_refused(shm: Path) -> None:
     (run := plain_run(shm)).restore(weights=np.zeros(1))
     next(run.epochs(2))
     run.step()
-    with pytest.raises(StateError, match="sees no position"):
+    with pytest.raises(StateError, match="one pass"):
         run.step()
+
+
+def read_in_turn(run: Run, loaders: list[Any], loops_per_epoch: int, dies_after: int = 0) -> list[float]:
+    run.restore(first=loaders[0], second=loaders[1], seen=(seen := list[float]()))
+    for epoch in run.epochs(4):
+        for loop in range(loops_per_epoch):
+            for batch in loaders[(epoch + loop) % 2]:
+                seen.append(batch.sum().item())
+                run.step()
+                if run.steps == dies_after:
+                    raise Killed
+    return seen
+
+
+@pytest.mark.parametrize("is_same", [False, True])
+@pytest.mark.parametrize("loader", LOADER_NAMES)
+def test_a_second_loop_in_an_epoch_is_refused_at_its_first_step(shm: Path, loader: str, is_same: bool) -> None:
+    first = LOADERS[loader]()
+    with pytest.raises(StateError, match="one pass"):
+        read_in_turn(run := torch_run(shm), [first, first if is_same else LOADERS[loader]()], loops_per_epoch=2)
+    assert run.steps == STEPS_PER_EPOCH + 1
+
+
+@pytest.mark.parametrize("loader", LOADER_NAMES)
+def test_two_loops_resume_as_two_epochs(shm: Path, other_shm: Path, loader: str) -> None:
+    def read(run: Run, dies_after: int = 0) -> list[float]:
+        torch.manual_seed(0)
+        return read_in_turn(run, [LOADERS[loader](), LOADERS[loader]()], 1, dies_after)
+
+    with suppress(Killed):
+        read(torch_run(shm), dies_after=STEPS_PER_EPOCH + 2)
+    assert read(torch_run(shm, newest_step(shm))) == read(torch_run(other_shm))
+
+
+def test_an_epoch_may_step_for_each_micro_batch_and_in_its_last_line(shm: Path) -> None:
+    optimizer = torch.optim.SGD((model := nn.Linear(3, 1)).parameters())
+    (run := torch_run(shm)).restore(model=model, optimizer=optimizer, data=(data := Batches(ROWS, 2)))
+    for _epoch in run.epochs(2):
+        for batch in data:
+            for index, row in enumerate(batch):
+                model(row).backward()
+                if index:
+                    optimizer.step()
+                    optimizer.zero_grad()
+                run.step()
+        run.step()
+    assert run.steps == 2 * (len(ROWS) + 1)
 
 
 def test_a_stop_inside_an_epoch_saves_the_step_and_skips_the_validation(shm: Path) -> None:
@@ -208,3 +258,95 @@ def test_a_start_from_another_training_keeps_the_modes_of_the_script(shm: Path) 
     run.step()
     torch_run(shm, 1, is_foreign=True).restore(model=(model := nn.Dropout()))
     assert model.training
+
+
+@pytest.mark.parametrize("dies_after", [0, 3, 4, 6])
+def test_run_enumerate_counts_each_loop_from_zero_like_enumerate(shm: Path, dies_after: int) -> None:
+    def list_indices(run: Run, dies_after: int) -> list[int]:
+        run.restore(data=(data := Batches(7, 1)), indices=(indices := list[int]()))
+        for _epoch in run.epochs(3):
+            for index, _batch in run.enumerate(data):
+                if index == 3:
+                    break
+                indices.append(index)
+                run.step()
+                if run.steps == dies_after:
+                    raise Killed
+        return indices
+
+    with suppress(Killed):
+        list_indices(plain_run(shm), dies_after)
+    assert list_indices(resumed_run(shm, newest_step(shm)), 0) == [0, 1, 2] * 3
+
+
+SCRIPT = """
+from keepstep.data import Batches
+
+def step():
+    run.step()
+    return
+
+run.restore(data=(data := Batches(8, 2)), state=(state := dict(bad=0)))
+for epoch in run.epochs(EPOCHS):
+    for index, batch in run.enumerate(data):
+        {before}
+        step()
+        {after}
+    {end}
+{test}
+"""
+
+
+def execute(run: Run, folder: Path, epochs: int = 4, **pieces: str) -> Run:
+    (folder / "train.py").write_text(SCRIPT.format(**{"before": "", "after": "", "end": "", "test": ""} | pieces))
+    runpy.run_path(str(folder / "train.py"), {"run": run, "EPOCHS": epochs}, "__main__")
+    return run
+
+
+def test_a_break_after_run_step_is_refused(shm: Path, tmp_path: Path) -> None:
+    with pytest.raises(StateError, match="line 13 leaves the loop"):
+        execute(plain_run(shm), tmp_path, after="if run.steps >= 6: break")
+
+
+@pytest.mark.parametrize("after", ["if run.should_stop: break", "for _ in range(2): break"])
+def test_a_break_that_a_restart_may_skip_is_accepted(shm: Path, tmp_path: Path, after: str) -> None:
+    assert execute(plain_run(shm), tmp_path, epochs=1, after=after).steps == STEPS_PER_EPOCH
+
+
+def test_a_limit_at_the_top_of_the_loop_holds_after_a_restart(shm: Path, tmp_path: Path) -> None:
+    execute(plain_run(shm), tmp_path, before="if run.steps >= 6: break")
+    assert execute(resumed_run(shm, 6), tmp_path, before="if run.steps >= 6: break").steps == 6
+
+
+STOPS_EARLY = "state['bad'] += 1\n    if state['bad'] >= 2: break"
+
+
+@pytest.mark.parametrize("test", ["run.save_last_step()", "run.finish()"])
+@pytest.mark.parametrize(("epochs", "trained"), [(4, 2), (5, 3)])
+def test_only_more_epochs_continue_a_training_that_stopped_early(shm: Path, tmp_path: Path, test: str, epochs: int, trained: int) -> None:
+    execute(plain_run(shm), tmp_path, end=STOPS_EARLY, test=test)
+    assert execute(resumed_run(shm, 2 * STEPS_PER_EPOCH), tmp_path, epochs, end=STOPS_EARLY).steps == trained * STEPS_PER_EPOCH
+
+
+def test_a_retry_may_raise_a_limit_of_steps(shm: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def train_to(run: Run, limit: int) -> int:
+        monkeypatch.setenv("KEEPSTEP_CHECKPOINT_DIR", str(shm / str(limit)))
+        guard = f"if run.steps >= {limit}: break"
+        return execute(run, tmp_path, before=guard, end=guard, test="run.save_last_step()").steps
+
+    train_to(plain_run(shm), limit=6)
+    assert train_to(resumed_run(shm, 6), limit=10) == 10
+
+
+def test_a_save_inside_the_loop_does_not_hide_its_break(shm: Path, tmp_path: Path) -> None:
+    execute(plain_run(shm), tmp_path, end="run.save_last_step(); break")
+    assert execute(resumed_run(shm, newest_step(shm)), tmp_path, end="break").steps == STEPS_PER_EPOCH
+
+
+def test_a_save_after_an_error_does_not_end_the_loop(shm: Path, tmp_path: Path) -> None:
+    run = plain_run(shm)
+    try:
+        execute(run, tmp_path, end="1 / 0")
+    except ZeroDivisionError:
+        run.save_last_step()
+    assert execute(resumed_run(shm, STEPS_PER_EPOCH), tmp_path).steps == 4 * STEPS_PER_EPOCH
