@@ -176,7 +176,8 @@ def _describe_verdict(group: Group, merged: MergedVerdict) -> str:
         return detail
     if world_size > 1 and not merged.worst.verification.has_passed:
         return f"{detail} (on rank {merged.rank})"
-    if merged.compared < world_size:
+    # Of counted steps, only rank 0 has a log.
+    if merged.compared < world_size and group.progress.counted_step is None:
         return f"{detail} (on {merged.compared} of {world_size} ranks)"
     return detail
 
