@@ -78,6 +78,9 @@ def watch_training(has_snapshots: bool = False) -> None:
     files = NodeFiles(config.shm)
     with contextlib.suppress(OSError, ValueError):  # the job's files are gone
         page = StatusPage.open(files.status_page(config.position.rank))
+        # Look before the status, because another process of the rank may be failing right now.
+        error_file = files.error(config.position.rank)
+        had_error = error_file.exists()
         status = page.read()
         is_running = read_process_state(status.training.pid) not in (None, "Z")
         if status.training.pid == os.getpid() or (is_running and not has_snapshots):
@@ -88,8 +91,8 @@ def watch_training(has_snapshots: bool = False) -> None:
         page.training = TrainingProcess(os.getpid(), os.getppid(), 0 if is_supervised else KILLED)
         if not is_supervised:
             _hook_exits(page)
-        if status.failed_at is None:
-            files.error(config.position.rank).unlink(missing_ok=True)  # of an earlier training
+        if had_error and status.failed_at is None:
+            error_file.unlink(missing_ok=True)  # of an earlier training
 
 
 def record_uncaught(error: BaseException) -> None:
