@@ -161,7 +161,8 @@ TOOLS = {
         "m module no_python standalone run_path",
         """rdzv_backend rdzv_endpoint rdzv_id rdzv_conf node_rank master_addr master_port local_addr
         max_restarts monitor_interval start_method shutdown_timeout role log_dir r redirects t tee
-        local_ranks_filter logs_specs event_log_handler""",
+        local_ranks_filter logs_specs event_log_handler exit_barrier_timeout
+        log_line_prefix_template""",
     ),
     "deepspeed": LaunchToolOptions(
         "num_nodes",

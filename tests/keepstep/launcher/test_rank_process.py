@@ -4,10 +4,12 @@ import os
 import sys
 from collections.abc import Callable
 from contextlib import closing
+from importlib.metadata import version
 from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
+from packaging.version import Version
 
 from keepstep.launcher.command.program import parse_python
 from keepstep.protocol.status_page import StatusPage
@@ -122,7 +124,7 @@ witness = Witness()
 def test_a_ranks_exit_collects_no_garbage_of_preloaded_libraries(tmp_path: Path) -> None:
     """That takes seconds, which a recovery from an exception must wait for. With triton 3.9 and later, it has to collect."""
     with closing(LauncherProcess(tmp_path, ["python", "end.py"], {"end.py": REPORTS_AFTER_EXIT_HANDLERS}, "pytorch")) as launcher:
-        assert launcher.run() == (0, "spared")
+        assert launcher.run() == (0, "collected" if Version(version("triton")) >= Version("3.9") else "spared")
 
 
 def test_an_interrupt_is_recognized(launcher: LauncherProcess) -> None:

@@ -59,7 +59,8 @@ def test_the_words_after_the_script_are_its_own(line, command):
 def test_each_option_of_torchrun_is_known(capsys):
     from torch.distributed.run import get_args_parser
 
-    names = [name for action in get_args_parser()._actions[1:] for name in action.option_strings if "virtual" not in name]
+    names = [name for action in get_args_parser()._actions[1:] for name in action.option_strings]
+    names = [name for name in names if "virtual" not in name and "completion" not in name]
     switches = {name for action in get_args_parser()._actions if action.nargs == 0 for name in action.option_strings}
     for name in names:
         assert parse_options([name, *([] if name in switches else ["1"]), "train.py"]).command[-1] == "train.py"
