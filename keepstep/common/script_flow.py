@@ -134,6 +134,7 @@ class ValueFlow:
                 # A meter's ``update`` adds, but that of a dict replaces.
                 if not isinstance(self._variables.get(read_last_name(owner)), dict):
                     yield self._read(node), self._name(owner)
+                    yield self._read(node) - self._read(owner), self._name_newest(owner)
             case ast.Call():
                 yield from self._list_call_flows(node)
 
@@ -174,6 +175,8 @@ class ValueFlow:
                 return {_POSITION}
             case ast.Call(ast.Attribute(_, "restore")):
                 return {_RESTORED}
+            case ast.Subscript(ast.Name() as owner, ast.UnaryOp(ast.USub(), ast.Constant(1))):
+                return {self._name_newest(owner)}
             case ast.Subscript(ast.Name(name)) if name in self._part_names:
                 own.add(_RESTORED)
         return own.union(*map(self._read, ast.iter_child_nodes(code)))
@@ -184,6 +187,10 @@ class ValueFlow:
             case ast.Call(ast.Name(name) | ast.Attribute(ast.Name("self"), name)):
                 return self._functions.get(name)
         return None
+
+    def _name_newest(self, history: ast.AST) -> Variable:
+        """Return the variable for ``history[-1]``, which carries none of the earlier items."""
+        return self._name(history)._replace(member="<newest>")
 
     def _name(self, code: ast.AST) -> Variable:
         """Return the variable for code such as ``sums["loss"].data``. Other code has no name."""

@@ -268,6 +268,7 @@ from keepstep.data import Batches
 net, data = torch.nn.Sequential(torch.nn.Linear(1, 1), torch.nn.Dropout()), Batches(torch.ones(8, 1), 2)
 adam = torch.optim.Adam(net.parameters())
 plateau, state, noise, outcome = torch.optim.lr_scheduler.ReduceLROnPlateau(adam), {{"total": 0.0}}, 1.0, ""
+history = []
 run.restore(net=net, adam=adam, plateau=plateau, data=data, state=state)
 
 def validate():
@@ -300,6 +301,8 @@ EPOCH_CASES: dict[str, tuple[str, dict[str, str]]] = {
     "a sum that is printed": ("", {"after": "plateau.step(validate())"}),
     "a sum for a scheduler": ("total carries", {"after": "plateau.step(total)"}),
     "a sum for a scheduler, with run.epochs": ("total carries", {"after": "plateau.step(total)", "loop": RUN_EPOCHS}),
+    "the newest score of a history": ("", {"after": "history.append(validate()); plateau.step(history[-1])"}),
+    "the newest sum of a history": ("total carries", {"after": "history.append(total); plateau.step(history[-1])"}),
     "a name that validation uses again": ("", {"after": "total = validate(); plateau.step(total)"}),
     "an index that validation uses again": ("", {"inside": "for seen in range(2):\n            if seen > 0: break"}),
     "a printed mean under the name of the loss": ("", {"inside": "loss = total / seen"}),
