@@ -78,9 +78,9 @@ class UpdateLog:
 
     def _flush_often(self) -> None:
         while self._has_work.wait():
-            time.sleep(FLUSH_S)  # each wake-up takes the GIL from training
             self._has_work.clear()
             self.flush()
+            time.sleep(FLUSH_S)  # each wake-up takes the GIL from training
 
     def flush(self) -> None:
         # A fork has no writer, and its copy of the lock may be held.
