@@ -74,8 +74,8 @@ def test_a_change_to_a_gathered_copy_warns(runs: ShardedRuns) -> None:
 def test_a_later_stage_resumes_exactly_with_the_model_of_an_earlier_one(runs: ShardedRuns, options: str) -> None:
     straight = runs.run(options)
     runs.run(f"{options} kill:17", code=-9)
-    resumed = runs.run(options, after=17)
-    assert (resumed["result="], len(step_lines(resumed))) == (straight["result="], 7)
+    resumed = runs.run(options, after=16)  # a repeated step must prove that the state is this stage's
+    assert (resumed["result="], len(step_lines(resumed))) == (straight["result="], 8)
     expected = ("Stage 2", "KeepStep can tell the trainings")  # one line begins both stages, so only their order tells them apart
     assert all(line.startswith(expected) for line in runs.warnings().splitlines()), runs.warnings()
 

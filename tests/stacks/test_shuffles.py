@@ -113,7 +113,7 @@ def test_a_position_is_ignored_after_the_library_has_read_on(capsys: pytest.Capt
     (exact := ExactStream(generator_stream([3000]).shuffle(seed=1, buffer_size=20))).load_state_dict(plain.state_dict())
     assert (rest := {row["n"] for row in exact})
     assert not rest & seen
-    assert "shuffle buffer are skipped" in capsys.readouterr().out
+    assert "shuffle buffer are skipped" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize("in_tables", [False, True])

@@ -63,6 +63,6 @@ def test_runs_stay_apart_even_if_a_restart_skips_some(warm_trainers: WarmLaunche
     before = warm_trainers.run(shm, 2, "train_tracked.py folds a b", [0, 0], **job_env)
     after = warm_trainers.run(shm, 2, "train_tracked.py folds b c own", [0, 0], **job_env)
     assert [lines["b="] for lines in after] == [lines["b="] for lines in before]
-    assert after[0]["own="].split()[::2] == ["mine", "allow"]
+    assert after[0]["own="].split()[::2] == ["mine-0", "allow"]
     ids = [(old | new)[f"{name}="].split()[:2] for old, new in zip(before, after, strict=True) for name in "abc"]
     assert len({each for pair in ids for each in pair}) == 12
