@@ -57,7 +57,10 @@ def moved(net):
 
 def folds(_):
     for name in OPTIONS:
-        with wandb.init(name=name, id="mine" if name == "own" else None) as one, mlflow.start_run(run_name=name) as other:
+        with (
+            wandb.init(name=name, id=f"mine-{os.environ['RANK']}" if name == "own" else None) as one,
+            mlflow.start_run(run_name=name) as other,
+        ):
             print(f"{name}= {one.id} {other.info.run_id} {one.settings.resume}")
             if name == "own":  # as if the server had sent the config from before the restart
                 one.config.node = "a"
