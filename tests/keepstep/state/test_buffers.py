@@ -130,6 +130,7 @@ def descend(run: Any, hold: Any, last: int) -> list[Any]:
         lambda *arrays: [*arrays, *(torch.ones(2) for _ in range(1100))],
     ],
 )
+@pytest.mark.usefixtures("named_stage")
 def test_the_scripts_own_arrays_get_the_saved_values(shm: Path, start: Any, hold: Any) -> None:
     descend(start(shm, 0), hold, 2)
     assert trees_equal(descend(start(shm, 2), hold, 3), descend(plain_run(None), hold, 3))

@@ -72,6 +72,7 @@ def outcome(shm: Path, case: str, last: int, restored: int | None = None) -> str
 
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("case", CASES)
+@pytest.mark.usefixtures("named_stage")
 def test_two_restarts_change_nothing(shm: Path, case: str) -> None:
     undisturbed = outcome(shm, case, 5)
     outcome(shm, case, 2)

@@ -247,7 +247,9 @@ def judge_idle_resume(
 ) -> FailureVerdict | None:
     """Return a verdict if the ranks have restarted in mid-training, and ended without a step."""
     first = ranks[0]
-    if not best_step or any(rank.step or rank.has_updates for rank in ranks):
+    if not best_step or any(
+        rank.step or rank.has_updates or rank.has_stepped_down for rank in ranks
+    ):
         return None
     if first.restored is None and is_mid_training:
         evidence = (
