@@ -8,6 +8,7 @@ from orchestrator.errors import RefusedError
 from orchestrator.jobs.model.entities import Job
 from orchestrator.jobs.model.states import JobState
 from tests.orchestrator.jobs.loop.conftest import PricedPlane
+from workers.policy.final_checkpoint import SAVE_STALL_S
 
 ENDLESS_JOB = {"command": ["train", "100000"]}
 
@@ -37,7 +38,7 @@ def test_a_job_is_warned_and_suspended_and_resumes_with_a_higher_limit(priced_pl
 def test_a_job_that_cannot_save_stops_anyway_and_says_what_it_repeats(priced_plane: PricedPlane) -> None:
     job = priced_plane.submit(max_cost=40.0, **ENDLESS_JOB)
     priced_plane.cluster.storage.full.add(job.id)
-    priced_plane.run_passes(30, 5)
+    priced_plane.run_passes(int(SAVE_STALL_S) // 5 + 40, 5)  # for so long, it tries the save again
     assert is_suspended_for_cost(priced_plane.get(job))
     assert "will repeat" in priced_plane.get(job).message
 
