@@ -8,7 +8,7 @@ VENV := .venv
 FOR_TESTS := torch,lightning,transformers,tensorflow,jax,postgres,s3,notices,tensorboard,dev,docs
 SERVER := ./deploy/server-package
 CUDA_VENV := $(VENV)-cuda
-# The stand-in cannot serve the NCCL backend of torch 2.16. The second package has headers that it needs.
+# With torch 2.16, DDP fails on the stand-in. The second package has headers that the stand-in needs.
 CUDA_TORCH := torch==2.14.1 "nvidia-cuda-crt==13.0.*"
 # With those of its dependencies that $(VENV) lacks.
 DEEPSPEED := deepspeed==0.20.4 einops==0.8.2 hjson==3.1.0 ninja==1.13.2 py-cpuinfo==9.0.0

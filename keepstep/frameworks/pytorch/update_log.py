@@ -140,7 +140,7 @@ def match_weights(
         return None
     if first.before.startswith(weights):
         if not has_loaded_count:  # a later training may begin with the same seed
-            return ResumePoint(0 if _has_one_optimizer(logged[-1]) else None)
+            return ResumePoint(0 if logged[-1].number in (0, logged[-1].step) else None)
         # The job may have begun with an earlier job's checkpoint, and rightly use that again.
         return ResumePoint(None, first) if update.number == first.number else None
     runs = [one for one in logged if one.before.startswith(weights)]
@@ -162,14 +162,10 @@ def match_count(
     if number is None:
         return ResumePoint(None)
     # A script that builds an optimizer for each round may rightly resume with a new one.
-    has_one_optimizer = newest is None or _has_one_optimizer(newest)
+    has_one_optimizer = newest is None or newest.number == newest.step
     if not has_loaded_count:
         return ResumePoint(0 if has_one_optimizer else None)
     # Beyond the newest update, the log has only those that an earlier restart has abandoned.
     is_logged = newest is not None and has_one_optimizer and number <= newest.number
     runs = [one for one in logged if is_logged and (one.number, one.layout) == (number, layout)]
     return ResumePoint(number - 1, runs[-1] if runs else None)
-
-
-def _has_one_optimizer(newest: LoggedUpdate) -> bool:
-    return newest.number in (0, newest.step)

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from keepstep.frameworks.pytorch.update_log import SEGMENT_UPDATES, SEGMENTS, LoggedUpdate, UpdateLog
+from keepstep.frameworks.pytorch.update_log import SEGMENT_UPDATES, SEGMENTS, LoggedUpdate, UpdateLog, match_count
 from keepstep.protocol.node_files import NodeFiles
 from keepstep.protocol.status_page import StatusPage
 from keepstep.protocol.verification import read_verdict
@@ -99,6 +99,11 @@ def test_steps_of_sgd_go_on_from_the_checkpoint(warm: WarmLauncher, shm: Path) -
 
 def make_update(step: int) -> LoggedUpdate:
     return LoggedUpdate(step, number=step, generation=0, world_size=1, layout=0, random_state=0, last_rate=0.1, rate=0.1)
+
+
+def test_a_new_optimizer_after_one_without_a_count_shows_no_new_start() -> None:
+    with_sgd = make_update(LAST_STEP)._replace(number=0)
+    assert match_count([with_sgd], number=1, has_loaded_count=False, layout=0).loaded_step is None
 
 
 def test_the_ring_forgets_old_updates_but_not_the_first(tmp_path: Path) -> None:
