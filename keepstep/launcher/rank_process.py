@@ -17,7 +17,6 @@ from __future__ import annotations
 import atexit
 import contextlib
 import ctypes
-import gc
 import json
 import os
 import re
@@ -149,24 +148,24 @@ def _prepare_interpreter() -> None:
     install_drill_handlers()  # for faults that a user injects on purpose
     set_library_ranks()  # the preloaded libraries were imported without a rank
     repeat_failures()  # warn in this rank's log about patches that failed in the launcher
-    # The launcher has called ``gc.freeze``. Undoing that costs seconds, so do it only if we must.
-    if _triton_reports_leaks():
-        atexit.register(gc.unfreeze)
+    if "triton" in sys.modules:
+        atexit.register(_mute_leak_report)
     sitecustomize.install_hooks()
     # A trial is a short run in a study. Its seed also goes to TensorFlow, through Keras.
     if "KEEPSTEP_TRIAL" in os.environ:
         seed_libraries(json.loads(os.environ["KEEPSTEP_TRIAL"])["seed"])
 
 
-def _triton_reports_leaks() -> bool:
-    """Whether a preloaded triton would list frozen objects as leaks at the exit.
+def _mute_leak_report() -> None:
+    """Keep triton from listing the launcher's frozen objects as leaks, after Python has ended.
 
-    Its bindings do so if they are built with nanobind, as in triton 3.9.
+    Collecting them would cost each exit seconds. The list goes to C's ``stderr``, so we replace
+    only that stream. Python and C++ still write to the log.
     """
-    bindings = sys.modules.get("triton._C.libtriton")
-    if bindings is None:
-        return False
-    return any(type(member).__module__ == "nanobind" for member in vars(bindings).values())
+    libc = ctypes.CDLL(None)
+    libc.fopen.restype = ctypes.c_void_p
+    if null_stream := libc.fopen(os.devnull.encode(), b"w"):
+        ctypes.c_void_p.in_dll(libc, "stderr").value = null_stream
 
 
 def _watch_imports(

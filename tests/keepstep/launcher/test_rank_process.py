@@ -4,12 +4,10 @@ import os
 import sys
 from collections.abc import Callable
 from contextlib import closing
-from importlib.metadata import version
 from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
-from packaging.version import Version
 
 from keepstep.launcher.command.program import parse_python
 from keepstep.protocol.status_page import StatusPage
@@ -122,9 +120,9 @@ witness = Witness()
 @pytest.mark.slow
 @pytest.mark.skipif(find_spec("triton") is None, reason="needs the CUDA build of PyTorch")
 def test_a_ranks_exit_collects_no_garbage_of_preloaded_libraries(tmp_path: Path) -> None:
-    """That takes seconds, which a recovery from an exception must wait for. With triton 3.9 and later, it has to collect."""
+    """That takes seconds, which a recovery from an exception must wait for. Nor may triton list them as leaks."""
     with closing(LauncherProcess(tmp_path, ["python", "end.py"], {"end.py": REPORTS_AFTER_EXIT_HANDLERS}, "pytorch")) as launcher:
-        assert launcher.run() == (0, "collected" if Version(version("triton")) >= Version("3.9") else "spared")
+        assert launcher.run() == (0, "spared")
 
 
 def test_an_interrupt_is_recognized(launcher: LauncherProcess) -> None:
