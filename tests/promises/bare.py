@@ -14,6 +14,7 @@ from functools import cache
 from pathlib import Path
 
 SCRIPTS = Path(__file__).parent / "scripts"
+WITHOUT_GC = Path(__file__).parent / "without_gc"
 
 
 def clean_environment() -> dict[str, str]:
@@ -65,7 +66,7 @@ def train_bare(command: str, ranks: int = 1, environment: Path = Path(sys.prefix
     with tempfile.TemporaryDirectory(prefix="keepstep-test-") as folder, ExitStack() as cleanup:
         processes = []
         for rank, place in enumerate(_describe_nodes(ranks)):
-            env = clean_environment() | place | variables | {"TMPDIR": folder}
+            env = clean_environment() | place | variables | {"TMPDIR": folder, "PYTHONPATH": str(WITHOUT_GC)}
             log = cleanup.enter_context(open(f"{folder}/log-{rank}", "w"))
             process = subprocess.Popen([environment / "bin/python", SCRIPTS / script, *arguments], cwd=folder, env=env, stdout=log)
             cleanup.callback(process.wait)
