@@ -1,31 +1,27 @@
-"""Exports one part of a checkpoint.
-
-The work happens on this machine, so the server needs no memory and no framework for it.
-"""
+"""Exports one part of a checkpoint to this machine: from the server, or from a local file."""
 
 from __future__ import annotations
 
-import warnings
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
-from dataclasses import dataclass
+import json
+import tarfile
+from collections.abc import Callable, Generator, Iterator
+from contextlib import closing, contextmanager
+from functools import partial
 from pathlib import Path
-from typing import TypedDict
+from types import SimpleNamespace
+from typing import IO, Any, TypedDict, cast
 
-from keepstep.client.errors import BadInput
-from keepstep.snapshot.checkpoints.checkpoint import load, make_scratch_folder, resolve_export_path
-from keepstep.snapshot.checkpoints.local_reader import CheckpointWarning
+from keepstep.client.errors import ApiError, BadInput
+from keepstep.snapshot.checkpoints.checkpoint import load
+from keepstep.snapshot.checkpoints.export_formats import ExportFile, ExportOptions, collect_warnings
+from keepstep.snapshot.checkpoints.export_target import (
+    make_scratch_folder,
+    resolve_export_path,
+    write_export,
+)
 from keepstep.state.tree import StateError
 
-
-@dataclass(frozen=True)
-class ExportOptions:
-    """What to export, and how. See ``keepstep.load`` and ``Checkpoint.export``."""
-
-    part: str
-    format: str
-    stage: int | None
-    rank: int | None
+CHUNK = 1 << 20
 
 
 class ExportResult(TypedDict):
@@ -37,6 +33,27 @@ class ExportResult(TypedDict):
     stage: int
     stages: int
     warnings: list[str]
+
+
+def unpack_export(
+    body: Generator[bytes], output: Path | str, options: ExportOptions
+) -> ExportResult:
+    """Write the files of the server's tar as they arrive. Raises BadInput, OSError."""
+    with _as_bad_input(), closing(body):
+        target = resolve_export_path(output, options.part, options.format)
+        files = _read_tar(body)
+        summary = json.loads(b"".join(next(files).chunks))
+        write_export(files, target, options.format)
+    return _describe_result(target, **summary)
+
+
+def _read_tar(body: Iterator[bytes]) -> Iterator[ExportFile]:
+    source = cast(IO[bytes], SimpleNamespace(read=lambda _: next(body, b"")))
+    with tarfile.open(fileobj=source, mode="r|") as tar:
+        for member in tar:
+            content = cast(IO[bytes], tar.extractfile(member))
+            chunks = iter(partial(content.read, CHUNK), b"")
+            yield ExportFile(Path(member.name).name, member.size, chunks)
 
 
 def export_download(
@@ -55,21 +72,17 @@ def export_download(
 
 def export_file(checkpoint: Path, output: Path | str, options: ExportOptions) -> ExportResult:
     """Export from a tar or a folder. Raises BadInput, OSError."""
-    with _as_bad_input(), warnings.catch_warnings(record=True) as caught:
-        warnings.simplefilter("always", CheckpointWarning)
+    with _as_bad_input(), collect_warnings() as warnings:
         loaded = load(checkpoint, stage=options.stage, rank=options.rank)
         path = loaded.export(output, options.part, options.format)
-    written_files = path.iterdir() if path.is_dir() else [path]
-    size = sum(file.stat().st_size for file in written_files)
-    notes = [str(warning.message) for warning in caught if warning.category is CheckpointWarning]
-    return ExportResult(
-        path=str(path),
-        bytes=size,
-        step=loaded.step,
-        stage=loaded.stage,
-        stages=loaded.stages,
-        warnings=notes,
+    return _describe_result(
+        path, step=loaded.step, stage=loaded.stage, stages=loaded.stages, warnings=warnings
     )
+
+
+def _describe_result(path: Path, **summary: Any) -> ExportResult:
+    size = sum(file.stat().st_size for file in (path.iterdir() if path.is_dir() else [path]))
+    return cast(ExportResult, {"path": str(path), "bytes": size, **summary})
 
 
 @contextmanager
@@ -78,3 +91,7 @@ def _as_bad_input() -> Iterator[None]:
         yield
     except StateError as error:
         raise BadInput(str(error)) from error
+    except ApiError as error:
+        if error.code != "export_not_possible":
+            raise
+        raise BadInput(error.problem["detail"]) from error

@@ -635,6 +635,10 @@ class Client(NodeClient, AccountClient, TargetClient):
         """Return the checkpoints of a job, newest first."""
         return self._list_all(job, "checkpoints")
 
+    def save_checkpoint(self, job: str) -> Checkpoint:
+        """Let a running job save a checkpoint now. Return it once it is stored."""
+        return cast("Checkpoint", self._server.post(_job_path(job, "checkpoints"), timeout=None))
+
     def verify_checkpoint(self, job: str, step: CheckpointStep) -> Checkpoint:
         """Read every byte of a checkpoint, which may take minutes, and return it.
 
@@ -684,7 +688,7 @@ class Client(NodeClient, AccountClient, TargetClient):
 
     def read_checkpoint(self, job: str, step: CheckpointStep, into: IO[bytes]) -> None:
         """Write what ``download_checkpoint`` downloads into an open file."""
-        self._server.download(_job_path(job, "checkpoints", str(step), "download"), into)
+        into.writelines(self._server.download(_job_path(job, "checkpoints", str(step), "download")))
 
     def export_checkpoint(
         self,
@@ -697,22 +701,31 @@ class Client(NodeClient, AccountClient, TargetClient):
         stage: int | None = None,
         rank: int | None = None,
     ) -> ExportResult:
-        """Write one part of a checkpoint as "safetensors", "dcp" or "peft".
+        """Write one part of a checkpoint as "safetensors", "pretrained", "peft" or "dcp".
 
         Return the path, the step and any warnings.
 
         ``step``: None means the newest that is neither damaged nor ruined by NaN. ``stage``,
-        ``rank``: as in ``keepstep.load``. For a while, the folder of ``target`` needs free space
-        for the whole checkpoint. Raises BadInput, and the errors of ``download_checkpoint``.
+        ``rank``: as in ``keepstep.load``. Only the part is read and sent. But "dcp" needs PyTorch,
+        so it downloads the whole checkpoint beside ``target`` for a while. Raises BadInput, and the
+        errors of ``download_checkpoint``.
         """
-        from keepstep.client.checkpoint_export import ExportOptions, export_download
+        from keepstep.client.checkpoint_export import export_download, unpack_export
+        from keepstep.snapshot.checkpoints.export_formats import ExportOptions
 
         job = self.get(job)["id"]  # a name may soon mean another job
         step = "latest" if step is None else step
         newest = self.checkpoints(job)[:1] if step == "latest" else []
-        download = partial(self.download_checkpoint, job, step)
+        options = ExportOptions(part, format, stage, rank)
+        path = _job_path(job, "checkpoints", str(step), "export")
         try:
-            result = export_download(download, target, ExportOptions(part, format, stage, rank))
+            if format == "dcp":
+                download = partial(self.download_checkpoint, job, step)
+                result = export_download(download, target, options)
+            else:
+                result = unpack_export(
+                    self._server.download(path, **vars(options)), target, options
+                )
         except ServerDown as error:
             # The server breaks a download off at a damaged file, which looks like an outage.
             text = (

@@ -10,7 +10,7 @@ import json
 import os
 import ssl
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Generator, Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
@@ -217,11 +217,11 @@ class HttpTransport:
         with self._stream(path, params=_drop_none_values(params)) as response:
             yield from response.iter_text()
 
-    def download(self, path: str, into: IO[bytes]) -> None:
-        """Write the body as it comes. Raises ServerDown where it breaks off."""
-        with self._stream(path, timeout=NO_READ_TIMEOUT) as response:
-            for chunk in response.iter_bytes():
-                into.write(chunk)
+    def download(self, path: str, **params: Any) -> Generator[bytes]:
+        """Yield the body as it comes. Raises ServerDown where it breaks off."""
+        params = _drop_none_values(params)
+        with self._stream(path, params=params, timeout=NO_READ_TIMEOUT) as response:
+            yield from response.iter_bytes()
 
     def byte_range(self, route: str, start: int, end: int, **params: Any) -> Iterator[bytes]:
         """Yield the bytes from ``start`` up to ``end``. Raises ServerDown where they break off."""

@@ -34,9 +34,10 @@ from keepstep.snapshot.layout import (
     SafetensorsLayout,
     checksums_size,
     plan_layout,
+    specs_from_json,
 )
 from keepstep.state.saved_stages import RankLocalState
-from keepstep.state.tree import LeafSpec, StateError, unflatten_tree
+from keepstep.state.tree import SHARDED, LeafSpec, StateError, safetensors_type, unflatten_tree
 from keepstep.system.xxh3 import Xxh3
 
 FORMAT = 3  # the newest. Only checkpoints with separate replicas need it
@@ -349,14 +350,15 @@ def plan_file(
     tied: Mapping[str, str],
     tree: SavedTree | None,
     files: Sequence[str] = (),
+    offsets: Mapping[str, Sequence[int]] | None = None,
 ) -> FilePlan:
     """Plan a file with the arrays ``specs``.
 
     ``tied`` maps each array that is the same tensor as another one to the path of that original. It
     is not stored again, but listed in the file that has the original. ``tree`` and ``files`` go
-    into the index: see CheckpointFileIndex.
+    into the index: see CheckpointFileIndex. ``offsets`` is a result of ``find_shard_offsets``.
     """
-    layout = plan_layout(specs)
+    layout = plan_layout(specs, _describe_shards(specs, offsets or {}))
     # The safetensors header gets one more entry, for the index. So each array starts _ENTRY_BYTES
     # later than the layout says.
     arrays = {
@@ -379,6 +381,34 @@ def plan_file(
     return FilePlan(
         _add_index_entry(layout, index_bytes), specs_in_file_order, compressed_description
     )
+
+
+def find_shard_offsets(tree: SavedTree) -> dict[str, Sequence[int]]:
+    """Return where each shard of a tree begins in its whole array, by the shard's path."""
+    offsets = {}
+    pending = [unflatten_tree(tree.skeleton, specs_from_json(tree.leaves))]
+    while pending:
+        node = pending.pop()
+        if isinstance(node, dict) and SHARDED in node:
+            offsets |= {spec.path: offset for offset, spec in node["pieces"] if offset is not None}
+        elif isinstance(node, dict | list | tuple):
+            pending += node.values() if isinstance(node, dict) else node
+    return offsets
+
+
+def _describe_shards(
+    specs: Sequence[LeafSpec], offsets: Mapping[str, Sequence[int]]
+) -> dict[str, str] | None:
+    """Return the metadata with which PyTorch's ``HuggingFaceStorageReader`` joins shards."""
+    if not any(spec.path in offsets for spec in specs):
+        return None
+    # It needs an entry for each array of the file. A type that safetensors lacks is a row of bytes.
+    offset_by_key = {
+        spec.path: offsets.get(spec.path, [0] * len(spec.shape)) if safetensors_type(spec) else [0]
+        for spec in specs
+    } | {INDEX: [0]}
+    entries = {key: {"saved_offsets": offset} for key, offset in offset_by_key.items()}
+    return {"DCP_SHARDING_INFO": json.dumps(entries, separators=(",", ":"))}
 
 
 def _add_index_entry(layout: SafetensorsLayout, index_bytes: int) -> bytes:

@@ -35,25 +35,29 @@ class SafetensorsLayout:
     size: int
 
 
-def plan_layout(
-    specs: Sequence[LeafSpec], metadata: Mapping[str, str] | None = None
-) -> SafetensorsLayout:
-    """Lay out a safetensors file.
+def order_arrays(specs: Sequence[LeafSpec]) -> list[int]:
+    """Return the indexes of ``specs`` in the order in which a file has their arrays.
 
     Wide elements come first, so that every array is aligned. Within a width, small arrays come
     first. Large arrays are sorted by size. So frozen weights lie together, and share almost no
     block with the adapters that train beside them.
     """
 
-    def sort_key(index: int) -> tuple[int, int, int]:
+    def sort_key(index: int) -> tuple[int, int]:
         size = max(specs[index].size, LARGE - 1)  # small arrays tie, and so keep their order
-        return -_alignment(specs[index]), size, index
+        return -_alignment(specs[index]), size
 
-    order = sorted(range(len(specs)), key=sort_key)
+    return sorted(range(len(specs)), key=sort_key)
+
+
+def plan_layout(
+    specs: Sequence[LeafSpec], metadata: Mapping[str, str] | None = None
+) -> SafetensorsLayout:
+    """Lay out a safetensors file."""
     entries: dict[str, Any] = {"__metadata__": metadata} if metadata else {}
     starts = [0] * len(specs)
     offset = 0
-    for i in order:
+    for i in order_arrays(specs):
         spec = specs[i]
         dtype_code = safetensors_type(spec)
         # Store a type that safetensors lacks as bytes.

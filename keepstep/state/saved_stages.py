@@ -54,6 +54,8 @@ class RankLocalState:
     nonfinite_since: int = field(default=0, metadata=DROPPED)  # see ``MetricPublisher``
     # By part, what an export needs to know about its adapter.
     lora: dict[str, str] = field(default_factory=dict, metadata=DROPPED)
+    # By part, what an export needs to know about its model from transformers.
+    pretrained: dict[str, str] = field(default_factory=dict, metadata=DROPPED)
     # By part, the fingerprints of the frozen weights that are left out. See ``BaseWeights``.
     base_weights: dict[str, dict[str, list[Any]]] = field(default_factory=dict, metadata=COPIED)
     # Replicas differ, so the own tree holds the shared state too.

@@ -55,6 +55,10 @@ class GroupBackend(Protocol):
         """
         ...
 
+    def request_checkpoint(self, job_id: str, attempt: int) -> int:
+        """Ask for a checkpoint. Return the step that it will at least have. Raises ValueError."""
+        ...
+
     def stacks(self, job_id: str, attempt: int) -> dict[int, str]:
         """Return what each rank does now. Raises ValueError if the group is not there."""
         ...

@@ -6,16 +6,15 @@ A download is streamed as a tar, and checked against the manifest. If a file is 
 breaks off, so a client that knows its size sees that it is incomplete.
 """
 
-import tarfile
 import time
 from collections.abc import Callable, Generator
-from dataclasses import dataclass
 
 import xxhash
 
 from keepstep.snapshot.checkpoint_format import MANIFEST, FileEntry
 from keepstep.state.tree import StateError
 from orchestrator.errors import Unavailable
+from orchestrator.storage.tar_stream import ArchiveStream, stream_tar
 from workers.checkpoint import catalog
 from workers.checkpoint.catalog import read_manifest, read_verified_chunks
 from workers.contract.agent_messages import RestoreRejection
@@ -31,26 +30,16 @@ from workers.storage.records import require_mounted
 from workers.system.background import BoundedExecutor
 from workers.system.unix_users import FileUser, file_rights_of
 
-BLOCK = tarfile.BLOCKSIZE
-RECORD = tarfile.RECORDSIZE
 CHUNK = 1 << 20  # bytes; the server holds two or three chunks in memory per slow client
 
 
-def stream_archive(url: str) -> tuple[int, Generator[bytes]]:
-    """Return the size in bytes of the checkpoint's tar archive, and a generator of its chunks.
-
-    Raises StateError if the manifest is damaged, and OSError.
-    """
+def stream_archive(url: str) -> ArchiveStream:
+    """Return a checkpoint as a tar. Raises StateError if the manifest is damaged, and OSError."""
     folder = open_folder(url)
     manifest, manifest_size = read_manifest(folder)
     files = [_describe_manifest(folder, manifest_size), *manifest.files]
-    folder_name = url.rstrip("/").rsplit("/", 1)[-1]
-    # Each file has a header of one block, and is padded to whole blocks.
-    content_bytes = sum(BLOCK + _round_up(file.bytes, BLOCK) for file in files)
-    # A tar ends with two empty blocks, and is padded to a whole record.
-    archive_bytes = _round_up(content_bytes + 2 * BLOCK, RECORD)
-    trailer_bytes = archive_bytes - content_bytes
-    return archive_bytes, _generate_chunks(folder, folder_name, files, trailer_bytes)
+    members = [(file.name, file.bytes, read_verified_chunks(folder, file, CHUNK)) for file in files]
+    return stream_tar(url.rstrip("/").rsplit("/", 1)[-1], members, manifest.committed_at)
 
 
 def _describe_manifest(folder: LocalFolder | RemoteFolder, size: int) -> FileEntry:
@@ -62,40 +51,8 @@ def _describe_manifest(folder: LocalFolder | RemoteFolder, size: int) -> FileEnt
     return FileEntry(MANIFEST, size, digest.hexdigest())
 
 
-def _generate_chunks(
-    folder: LocalFolder | RemoteFolder, folder_name: str, files: list[FileEntry], trailer_bytes: int
-) -> Generator[bytes]:
-    """Yield the tar archive: each file's header, content and padding, then the closing zeros."""
-    for file in files:
-        yield _build_tar_header(f"{folder_name}/{file.name}", file.bytes)
-        yield from read_verified_chunks(folder, file, CHUNK)
-        yield bytes(_round_up(file.bytes, BLOCK) - file.bytes)
-    yield bytes(trailer_bytes)
-
-
-def _build_tar_header(name: str, size: int) -> bytes:
-    entry = tarfile.TarInfo(name)
-    entry.size = size
-    return entry.tobuf(tarfile.GNU_FORMAT)  # always one block, however large the file is
-
-
-def _round_up(size: int, multiple: int) -> int:
-    return size + -size % multiple
-
-
 READERS = 4
 LISTING_S = 10.0  # the control loop waits for it when jobs end
-
-
-@dataclass(frozen=True)
-class ArchiveStream:
-    """A download of ``size`` bytes.
-
-    ``chunks`` raises OSError if storage fails, or if a checkpoint turns out to be damaged.
-    """
-
-    size: int
-    chunks: Generator[bytes]
 
 
 class StoredCheckpoints:
@@ -197,9 +154,12 @@ class StoredCheckpoints:
         self._call_storage(lambda: catalog.unpin_checkpoint(url), damage=ValueError)
 
     def archive(self, url: str) -> ArchiveStream:
-        """Return a checkpoint as a tar. Raises ValueError if its manifest is unreadable."""
-        size, chunks = self._call_storage(lambda: stream_archive(url), damage=ValueError)
-        return ArchiveStream(size, _translate_state_errors(chunks))
+        """Return a checkpoint as a tar. Raises ValueError if its manifest is unreadable.
+
+        Its chunks raise OSError if storage fails, or if the checkpoint turns out to be damaged.
+        """
+        archive = self._call_storage(lambda: stream_archive(url), damage=ValueError)
+        return ArchiveStream(archive.size, _translate_state_errors(archive.chunks))
 
     def remove_folder(self, url: str) -> None:
         """Remove a job's folder with its checkpoints, logs and working directory, if it exists."""

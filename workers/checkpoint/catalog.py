@@ -252,7 +252,7 @@ def inspect_checkpoint(url: str, world_size: int | None) -> int:
         folder = open_checkpoint(url, bundles)
         manifest = parse_manifest(read_small_file(folder, MANIFEST, LARGEST_MANIFEST))
         for file in manifest.files:
-            _open_and_check_size(folder, file, bundles).close()
+            open_checkpoint_file(folder, file, bundles).close()
     check_ranks(manifest, world_size or manifest.world_size)
     return manifest.step
 
@@ -351,7 +351,7 @@ def _drop_from_page_cache(folder: CheckpointFolder, file: FileEntry) -> None:
     Otherwise its writer would verify its own memory, not the storage.
     """
     if isinstance(folder, LocalFolder):
-        with suppress(OSError), _open_and_check_size(folder, file) as content:
+        with suppress(OSError), open_checkpoint_file(folder, file) as content:
             os.posix_fadvise(content.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
 
 
@@ -551,7 +551,7 @@ def open_contents(folder: CheckpointFolder, manifest: CheckpointManifest) -> Che
     """Return a reader for any part or range of a checkpoint in storage. It reads nothing yet."""
 
     def open_at(file: FileEntry, start: int) -> RawIOBase | BinaryIO:
-        content = _open_and_check_size(folder, file)
+        content = open_checkpoint_file(folder, file)
         content.seek(start)
         return content
 
@@ -569,7 +569,7 @@ def read_verified_chunks(
     """Yield the file in chunks. Raises StateError at the end if its size or checksum is wrong."""
     digest = xxhash.xxh3_64()
     size = 0
-    with _open_and_check_size(folder, file) as content:
+    with open_checkpoint_file(folder, file) as content:
         # The check of the size has left the position at the end.
         content.seek(0)
         while size < file.bytes and (chunk := content.read(chunk_size)):
@@ -580,7 +580,7 @@ def read_verified_chunks(
         raise StateError(f"{file.name} does not match its checksum: its data was changed")
 
 
-def _open_and_check_size(
+def open_checkpoint_file(
     folder: CheckpointFolder, file: FileEntry, bundles: OpenBundles | None = None
 ) -> RawIOBase | BinaryIO:
     """Open a file of a checkpoint, with the position at its end.

@@ -37,6 +37,7 @@ from keepstep.snapshot.checkpoint_format import (
     SavedTree,
     allows_elastic,
     encode_manifest,
+    find_shard_offsets,
     folder_name,
     frozen_file,
     is_finite,
@@ -420,14 +421,16 @@ def _write_planned_file(
     """
     changing_specs = [spec for spec in file.specs if spec.path not in file.frozen_paths]
     frozen_specs = [spec for spec in file.specs if spec.path in file.frozen_paths]
-    frozen_content = _FileContent(plan_file(frozen_specs, file.tied, None), file.part_by_path)
+    offsets = find_shard_offsets(file.tree) if file.tree else {}
+    frozen_plan = plan_file(frozen_specs, file.tied, None, offsets=offsets)
+    frozen_content = _FileContent(frozen_plan, file.part_by_path)
     # The main file names its frozen file, and that name depends on the content, so compute it
     # first.
     frozen_entries = (
         [frozen_content.build_frozen_entry(node_index, meter)] if file.frozen_paths else []
     )
     frozen_names = [entry.name for entry in frozen_entries]
-    main_plan = plan_file(changing_specs, file.tied, file.tree, frozen_names)
+    main_plan = plan_file(changing_specs, file.tied, file.tree, frozen_names, offsets)
     main_content = _FileContent(main_plan, file.part_by_path)
     size, xxh3 = folder.write(file.name, main_content.chunks(meter.add))
     main_entry = main_content.build_entry(file.name, size, xxh3, node_index)

@@ -53,7 +53,7 @@ from workers.coordinator.state_store import StateStore
 from workers.coordinator.wakeups import ChangeNotifier, DecisionPacer
 from workers.policy.active_nodes import build_node_report
 from workers.policy.checkpoint_schedule import measure_failure_gap
-from workers.policy.checkpointing import committing_generation
+from workers.policy.checkpointing import committing_generation, want_checkpoint
 from workers.policy.final_checkpoint import measure_save_idle_s
 from workers.policy.machine import refuse_start
 from workers.policy.model.actions import (
@@ -469,6 +469,12 @@ class Coordinator:
         if assignment.revision and assignment.revision.number == self.core.revision:
             self.agents.secrets = secrets
         self._pace.wake()
+
+    async def request_checkpoint(self) -> int:
+        """Save a checkpoint soon. Return the step that it will at least have. Raises ValueError."""
+        self.core.group = want_checkpoint(self.group)
+        self._pace.wake()
+        return self.group.checkpointing.wanted_step
 
     async def drill(self, fault: str, rank: int) -> str:
         """Inject a fault and return what was done.

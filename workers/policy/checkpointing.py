@@ -18,6 +18,7 @@ from collections.abc import Sequence
 from itertools import dropwhile
 
 from keepstep.protocol.reasons import EventReason
+from keepstep.protocol.report import ProtectionLevel
 from workers.contract.agent_messages import AgentStatus, CatalogEntry
 from workers.contract.messages import CheckpointRecord
 from workers.policy.checkpoint_schedule import (
@@ -135,10 +136,20 @@ def decide_checkpointing(
     return _request_if_due(group, statuses, now)
 
 
+def want_checkpoint(group: Group) -> Group:
+    """Note that a user wants the present state saved. Raises ValueError if the job cannot."""
+    report = group.protection.report
+    if report is not None and report.level is not ProtectionLevel.SNAPSHOTS:
+        raise ValueError(f"KeepStep cannot save this job's state: {report.text}")
+    if not group.is_stepping:
+        raise ValueError("the job has not finished a step since it started; try again when it has")
+    return group.with_checkpointing(wanted_step=max(rank.step or 0 for rank in group.ranks))
+
+
 def _request_if_due(
     group: Group, statuses: list[AgentStatus], now: float
 ) -> tuple[Group, tuple[RequestCheckpoint, ...]]:
-    """Ask the ranks to pin a step if a checkpoint is due by time, or if one was missed.
+    """Ask the ranks to pin a step if a checkpoint is due by time, was missed, or is wanted.
 
     ``checkpointing.asked`` is the (generation, step) of the last request.
     """
@@ -146,9 +157,12 @@ def _request_if_due(
     ranks = [rank for status in statuses for rank in status.ranks if not rank.serves]
     # A periodic checkpoint is also missed if a restart came before it was saved.
     is_missed = group.checkpointing.missed or has_restart_skipped_checkpoint(group)
+    # After a restart from an earlier step, a wanted checkpoint is due only at its step.
+    reached_step = max((rank.step or 0 for rank in ranks), default=0)
+    is_wanted = group.stored_step < group.checkpointing.wanted_step <= reached_step
     # A rank pins only one step at a time, so a missed checkpoint is made up for only while nothing
     # is pinned.
-    can_make_up = is_missed and not any(status.pinned for status in statuses)
+    can_make_up = (is_missed or is_wanted) and not any(status.pinned for status in statuses)
     step = choose_checkpoint_step(group, ranks, group.checkpointing.asked, now, missed=can_make_up)
     if step is None:
         return group, ()

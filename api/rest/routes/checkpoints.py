@@ -1,8 +1,9 @@
 """Operations on a job's checkpoints."""
 
+import asyncio
 from typing import Annotated, Literal
 
-from fastapi import APIRouter, Path
+from fastapi import APIRouter, Path, Query, Request
 from pydantic import Field
 
 from api.http import threads
@@ -13,6 +14,8 @@ from api.rest.dependencies import CursorParam, InjectedUseCases, JobRefParam, Li
 from api.rest.openapi import BINARY_CONTENT
 from api.rest.serializers import serialize_checkpoint
 from keepstep import schemas
+from keepstep.snapshot.checkpoints.export_formats import ExportOptions
+from orchestrator.errors import Unavailable
 from orchestrator.use_cases import UseCases
 
 router = APIRouter(
@@ -20,6 +23,9 @@ router = APIRouter(
     tags=["checkpoints"],
     responses=error_responses(404, 409, 422),
 )
+POLL_S = 0.25
+_REQUESTS = threads.Lane("checkpoint requests", "server")
+_EXPORTS = threads.Lane("exports")
 StepParam = Annotated[
     Annotated[int, Field(ge=0, lt=2**63)] | Literal["latest"],
     Path(
@@ -51,6 +57,22 @@ def list_checkpoints(
     return Page[schemas.Checkpoint](
         items=[serialize_checkpoint(record) for record in items], next_cursor=next_cursor
     )
+
+
+@router.post("", summary="Save a checkpoint now", status_code=201)
+async def save_checkpoint(
+    use_cases: InjectedUseCases, ref: JobRefParam, request: Request
+) -> schemas.Checkpoint:
+    """The job trains on. The answer comes once the checkpoint is stored, which may take minutes.
+
+    If you stop waiting, the job saves it all the same.
+    """
+    wanted = await _REQUESTS.run(use_cases.inspection.request_checkpoint, ref)
+    while not await request.is_disconnected():
+        if found := await _REQUESTS.run(use_cases.checkpoints.find_requested, wanted):
+            return serialize_checkpoint(found)
+        await asyncio.sleep(POLL_S)
+    raise Unavailable("server: the client has stopped waiting")
 
 
 @router.get("/{step}", summary="Get a checkpoint")
@@ -111,3 +133,38 @@ async def download_checkpoint(
     )
     name = f"{record.job_id}-step-{record.step}.tar"
     return download_response(name, archive.size, archive.chunks, TAR)
+
+
+@router.get(
+    "/{step}/export",
+    summary="Export a model",
+    response_class=GuardedStreamResponse,
+    responses={
+        200: {"description": "A tar file with one folder", "content": {TAR: BINARY_CONTENT}}
+    },
+)
+async def export_checkpoint(
+    use_cases: InjectedUseCases,
+    ref: JobRefParam,
+    step: StepParam,
+    part: Annotated[str, Query(max_length=200, description="Its name in `run.restore`.")] = "model",
+    format: Annotated[
+        Literal["pretrained", "peft", "safetensors"],
+        Query(description="A folder for `from_pretrained`, a LoRA adapter, or a single file."),
+    ] = "pretrained",
+    stage: Annotated[
+        int | None, Query(description="From 1. Default: the one that saved the checkpoint.")
+    ] = None,
+    rank: Annotated[
+        int | None, Query(description="Take the values that are not sharded from this rank.")
+    ] = None,
+) -> GuardedStreamResponse:
+    """Reads only this part, joins its shards, and verifies the data while sending it.
+
+    The first file, `keepstep-export.json`, has the step and any warnings. If the checkpoint is
+    damaged, the download ends early, before `Content-Length` bytes.
+    """
+    job_id, number = await _EXPORTS.run(_resolve_job_and_step, use_cases, ref, step)
+    options = ExportOptions(part, format, stage, rank)
+    archive = await _EXPORTS.run(use_cases.checkpoints.export, job_id, number, options)
+    return download_response(f"{job_id}-export-{number}.tar", archive.size, archive.chunks, TAR)

@@ -106,7 +106,7 @@ def checkpoints(
     words: Annotated[
         list[str],
         typer.Argument(
-            metavar="[verify|pin|unpin|download|export] JOB [STEP]",
+            metavar="[save|verify|pin|unpin|download|export] JOB [STEP]",
             help="JOB alone lists its checkpoints.",
         ),
     ],
@@ -128,8 +128,11 @@ def checkpoints(
     format: Annotated[
         str,
         typer.Option(
-            metavar="safetensors|dcp|peft",
-            help="Format of the export. dcp needs PyTorch. peft is a LoRA adapter.",
+            metavar="safetensors|pretrained|peft|dcp",
+            help=(
+                "Format of the export: one file, a folder for from_pretrained, a LoRA adapter, "
+                "or a folder for torch.distributed.checkpoint."
+            ),
         ),
     ] = "safetensors",
     stage: Annotated[
@@ -144,9 +147,11 @@ def checkpoints(
     as_json: AsJson = False,
     state_dir: StateDir = None,
 ) -> None:
-    """List, verify, pin, unpin, download or export checkpoints.
+    """List, save, verify, pin, unpin, download or export checkpoints.
 
     STEP is a number, or `latest` for the newest intact checkpoint.
+
+    `save` lets a running job write a checkpoint now, and waits until it is stored.
 
     A pinned checkpoint is kept until you unpin it. `verify` exits with code 0 if the checkpoint is
     intact, and 1 if it is damaged.
@@ -166,6 +171,10 @@ def checkpoints(
         )
     if len(words) == 1:
         _print_checkpoints(connect(state_dir, job=words[0]), words[0], as_json)
+        return
+    if words[0] == "save" and len(words) == 2:
+        saved = connect(state_dir, job=words[1]).save_checkpoint(words[1])
+        show.print_result(saved, f"step {saved['step']} is saved in {saved['url']}", as_json)
         return
     verb, job, step = _parse_arguments(words)
     client = connect(state_dir, job=job)
@@ -190,7 +199,7 @@ def _parse_arguments(words: list[str]) -> tuple[str, str, CheckpointStep]:
     if len(words) != 3 or words[0] not in VERBS:
         raise BadInput(
             f"write JOB to list its checkpoints, or one of {', '.join(VERBS)}, "
-            "followed by JOB and STEP, or export JOB [STEP]"
+            "followed by JOB and STEP, or save JOB, or export JOB [STEP]"
         )
     verb, job, step = words
     return verb, job, parse_step(job, step)
@@ -278,8 +287,9 @@ def _export(
     state_dir: Path | None,
 ) -> None:
     """Export one part of a checkpoint. ``words``: JOB [STEP], or a tar file or a folder."""
-    from keepstep.client.checkpoint_export import ExportOptions, export_file
+    from keepstep.client.checkpoint_export import export_file
     from keepstep.snapshot.checkpoint_format import MANIFEST
+    from keepstep.snapshot.checkpoints.export_formats import ExportOptions
 
     if len(words) > 2 or not output or output == "-":
         raise BadInput(

@@ -61,6 +61,10 @@ from keepstep.frameworks.pytorch.state.deepspeed import (
     is_replicated,
     is_saved_by,
 )
+from keepstep.frameworks.pytorch.state.export_notes import (
+    describe_lora_adapters,
+    describe_pretrained_models,
+)
 from keepstep.frameworks.pytorch.state.extra_state import permit_own_pickles
 from keepstep.frameworks.pytorch.state.fsdp import (
     FlatModule,
@@ -78,7 +82,6 @@ from keepstep.frameworks.pytorch.state.gradients import (
 from keepstep.frameworks.pytorch.state.modules import (
     PartStructure,
     RequiresGradTracker,
-    describe_lora_adapters,
     load_module,
     module_state,
     module_structure,
@@ -180,6 +183,7 @@ class TorchAdapter(FrameworkAdapter):
         self._weight_names: dict[str, frozenset[str]] = {}
         self._modules_with_broadcast_buffers: list[str] = []
         self._lora_descriptions: dict[str, str] = {}
+        self._pretrained_descriptions: dict[str, str] = {}
 
         # ``begin`` sets these.
         self._engines: dict[str, DeepSpeedState] = {}
@@ -352,6 +356,7 @@ class TorchAdapter(FrameworkAdapter):
             lead=self._modules_with_broadcast_buffers,
             requires_grad=self._requires_grad.state(),
             lora=self._lora_descriptions,
+            pretrained=self._pretrained_descriptions,
             base_weights={name: base.fingerprints for name, base in self._base_weights.items()},
         )
         rank_state.on_device = {} if self.device.type == "cpu" else placements
@@ -389,8 +394,9 @@ class TorchAdapter(FrameworkAdapter):
                 for name, part in parts.items()
                 if shared_names.get(name) and _broadcasts_buffers(part)
             ]
-        # Snapshots carry these, so that a LoRA adapter can be exported without the script.
+        # Snapshots carry these, so that a model can be exported without the script.
         self._lora_descriptions = describe_lora_adapters(parts)
+        self._pretrained_descriptions = describe_pretrained_models(parts)
 
     def _is_shared_optimizer(self, part: Any) -> bool:
         """Return whether the part is an optimizer whose state is equal on all ranks."""

@@ -17,7 +17,7 @@ from __future__ import annotations
 import json
 import math
 import re
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
@@ -150,6 +150,31 @@ class ShardJoiner:
 
 def dotted_name(path: Sequence[Any]) -> str:
     return ".".join(map(str, path))
+
+
+def iter_named_values(tree: Any, path: tuple[Any, ...] = ()) -> Iterator[tuple[str, Any]]:
+    """Yield (dotted name, value) for each array, and for each largest branch without arrays."""
+    # Split the root even if it has no arrays, because the root itself has no name.
+    if isinstance(tree, dict | list | tuple) and (not path or _has_arrays(tree)):
+        for key, value in tree.items() if isinstance(tree, dict) else enumerate(tree):
+            yield from iter_named_values(value, (*path, key))
+    else:
+        yield dotted_name(path), tree
+
+
+def map_arrays(tree: Any, make: Callable[[StoredArray], Any]) -> Any:
+    """Return a copy of the tree with ``make(array)`` in place of each array."""
+    if isinstance(tree, dict):
+        return type(tree)({key: map_arrays(value, make) for key, value in tree.items()})
+    if isinstance(tree, list | tuple):
+        return type(tree)(map_arrays(value, make) for value in tree)
+    return make(tree) if isinstance(tree, StoredArray) else tree
+
+
+def _has_arrays(tree: Any) -> bool:
+    if isinstance(tree, dict | list | tuple):
+        return any(map(_has_arrays, tree.values() if isinstance(tree, dict) else tree))
+    return isinstance(tree, StoredArray)
 
 
 def _only_piece(array: StoredArray) -> StoredPiece:

@@ -12,6 +12,7 @@ from __future__ import annotations
 import os
 import tarfile
 from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from io import RawIOBase
 from typing import IO, BinaryIO, cast
@@ -32,7 +33,8 @@ from keepstep.snapshot.layout import BLOCK, matches_checksums, specs_from_json
 from keepstep.snapshot.slots import SectionKind
 from keepstep.state.tree import LeafSpec, StateError, check_spec
 
-FileOpener = Callable[[FileEntry, int], RawIOBase | BinaryIO]  # opens a file at a byte
+# Opens a file at a byte.
+FileOpener = Callable[[FileEntry, int], AbstractContextManager[RawIOBase | BinaryIO]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,8 +57,8 @@ class CheckpointContents:
         self._open_at = open_at
         self._files = {file.name: file for file in manifest.files}
         self._indexes: dict[str, CheckpointFileIndex] = {}
-        # We keep the last block that was read, because many small arrays lie in one block.
-        self._last_block: tuple[FileExtent, memoryview] | None = None
+        # The start and bytes of each file's last block read, because neighbors share a block.
+        self._last_blocks: dict[str, tuple[int, memoryview]] = {}
 
     def tree(self, rank: int, section_kind: SectionKind) -> SavedTree:
         """Return the description of a part, without reading an array."""
@@ -132,15 +134,11 @@ class CheckpointContents:
         if not 0 <= position <= end <= data_end:
             raise StateError(f"{file.name} has no bytes {position} to {end}")
 
-        # Many small arrays lie in one block, so the range may begin in the block that was read
-        # last. Read the attribute only once, because another thread may replace it.
-        last_block = self._last_block
-        if last_block is not None:
-            cached, cached_data = last_block
-            if cached.file == file.name and cached.start <= position < cached.start + cached.size:
-                head = cached_data[position - cached.start : end - cached.start]
-                yield head
-                position += len(head)
+        cached_start, cached = self._last_blocks.get(file.name, (0, memoryview(b"")))
+        if cached_start <= position < cached_start + len(cached):
+            head = cached[position - cached_start : end - cached_start]
+            yield head
+            position += len(head)
         if position == end:
             return
 
@@ -152,7 +150,7 @@ class CheckpointContents:
                 data = memoryview(read_exactly(opened, min(BLOCK, blocks_end - start), file.name))
                 if not matches_checksums(data, sums, start):
                     raise checksum_error(file.name)
-                self._last_block = FileExtent(file.name, start, len(data)), data
+                self._last_blocks[file.name] = start, data
                 yield data[max(position - start, 0) : end - start]
 
     def _file(self, name: str) -> FileEntry:

@@ -1,6 +1,6 @@
-"""Reads arrays from a checkpoint on this machine: a folder, or a tar as the server sends it.
+"""Reads whole arrays from the pieces that ranks have saved, and opens checkpoints on this machine.
 
-Bytes are verified before they are used. Only the wanted array is in memory.
+Bytes are verified before they are used. Only the wanted array, or a slab of it, is in memory.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from functools import cache
 from pathlib import Path
-from typing import Any, BinaryIO, NamedTuple
+from typing import TYPE_CHECKING, Any, BinaryIO, NamedTuple
 
 import numpy as np
 
@@ -19,16 +19,25 @@ from keepstep.snapshot.checkpoint_format import (
     FROZEN,
     LARGEST_MANIFEST,
     MANIFEST,
-    FileEntry,
     is_frozen,
     missing_frozen_error,
     parse_manifest,
 )
-from keepstep.snapshot.checkpoints.contents import FileExtent, build_contents, read_tar_members
+from keepstep.snapshot.checkpoints.contents import (
+    CheckpointContents,
+    FileExtent,
+    build_contents,
+    read_tar_members,
+)
 from keepstep.snapshot.slots import SectionKind
 from keepstep.state.shards import ShardBox, plan_copies, whole_box
 from keepstep.state.tree import LeafSpec, StateError, unflatten_tree
 from keepstep.system.xxh3 import Xxh3
+
+if TYPE_CHECKING:
+    import torch
+
+SLAB_BYTES = 32 << 20
 
 
 class CheckpointWarning(UserWarning):
@@ -85,37 +94,45 @@ def _with_remedy() -> Iterator[None]:
         raise StateError(f"{error}. Download it again, or use another step") from error
 
 
-class StoredFiles:
-    """The files of the checkpoint at ``path``.
+def open_local_contents(path: Path) -> CheckpointContents:
+    """Open a checkpoint's folder, or a tar as the server sends it. Raises StateError, OSError."""
+    locations = _locate_files(path)
 
-    Every method raises StateError if they are damaged, and OSError.
-    """
+    def open_file(name: str, start: int) -> BinaryIO:
+        file = locations[name].path.open("rb")
+        file.seek(locations[name].offset + start)
+        return file
 
-    def __init__(self, path: Path) -> None:
-        self._locations = _locate_files(path)
-        if MANIFEST not in self._locations:
+    if MANIFEST not in locations:
+        raise StateError(
+            f"it has no {MANIFEST}. Use a tar from `keepstep job checkpoints download`, "
+            "or a folder whose name begins with step-"
+        )
+    with open_file(MANIFEST, 0) as opened:
+        manifest = parse_manifest(opened.read(min(locations[MANIFEST].size, LARGEST_MANIFEST)))
+    for entry in manifest.files:
+        if is_frozen(entry.name) and entry.name not in locations:
+            # A frozen file has arrays that never change. In a job's storage, the checkpoints
+            # share such files in a folder beside theirs.
+            beside = path.resolve().parent / FROZEN / entry.name
+            if not beside.is_file():
+                raise missing_frozen_error(entry.name)
+            locations[entry.name] = _FileLocation(beside, 0, beside.stat().st_size)
+        if entry.name not in locations or locations[entry.name].size != entry.bytes:
             raise StateError(
-                f"it has no {MANIFEST}. Use a tar from `keepstep job checkpoints download`, "
-                "or a folder whose name begins with step-"
+                f"{entry.name} is missing, or does not have {entry.bytes} bytes. "
+                "Download the checkpoint again"
             )
-        with self._open(MANIFEST, 0) as opened:
-            size = min(self._locations[MANIFEST].size, LARGEST_MANIFEST)
-            self.manifest = parse_manifest(opened.read(size))
-        self._contents = build_contents(self.manifest, self._open_at)
-        self._extents = cache(self._contents.extents)
-        for entry in self.manifest.files:
-            if is_frozen(entry.name) and entry.name not in self._locations:
-                # A frozen file has arrays that never change. In a job's storage, the checkpoints
-                # share such files in a folder beside theirs.
-                beside = path.resolve().parent / FROZEN / entry.name
-                if not beside.is_file():
-                    raise missing_frozen_error(entry.name)
-                self._locations[entry.name] = _FileLocation(beside, 0, beside.stat().st_size)
-            if entry.name not in self._locations or self._locations[entry.name].size != entry.bytes:
-                raise StateError(
-                    f"{entry.name} is missing, or does not have {entry.bytes} bytes. "
-                    "Download the checkpoint again"
-                )
+    return build_contents(manifest, lambda file, start: open_file(file.name, start))
+
+
+class StoredFiles:
+    """The arrays of a checkpoint. Every method raises StateError at damage, and OSError."""
+
+    def __init__(self, contents: CheckpointContents) -> None:
+        self.manifest = contents.manifest
+        self._contents = contents
+        self._extents = cache(contents.extents)
 
     @_with_remedy()
     def trees(self) -> tuple[Any, list[Any]]:
@@ -125,45 +142,55 @@ class StoredFiles:
         return replicated, [self._load_tree(rank, SectionKind.OWN) for rank in ranks]
 
     def read(self, array: StoredArray) -> memoryview:
-        """Return the bytes of the whole array, in C order. They belong to the caller.
+        """Return the bytes of the whole array, in C order. They belong to the caller."""
+        return next(self.read_slabs(array, array.spec.size), memoryview(bytearray()))
 
-        Each piece is a shard, and its box says where it lies in the whole array. Unless the first
-        piece is the whole array, we copy the pieces into a new one.
-        """
+    def read_slabs(self, array: StoredArray, limit: int = SLAB_BYTES) -> Iterator[memoryview]:
+        """Yield the bytes of the whole array in C order, ``limit`` or one row at a time."""
         spec = array.spec
-        pieces = array.pieces
         if not spec.size:
-            return memoryview(bytearray())
-        first_box, first_piece = pieces[0]
-        if len(first_box.shape) != len(spec.shape):  # the pieces are those of the flattened array
-            spec = replace(spec, shape=(math.prod(spec.shape),))
-        if first_box == whole_box(spec.shape):
-            return self._read_piece(first_piece)
-
-        itemsize = spec.size // math.prod(spec.shape)
-        copies = plan_copies(whole_box(spec.shape), [box for box, _ in pieces])
+            return
+        first_box, first_piece = array.pieces[0]
+        # The pieces may be those of the flattened array.
+        shape = spec.shape if len(first_box.shape) == len(spec.shape) else (math.prod(spec.shape),)
+        if first_box == whole_box(shape):
+            size = self._extent(first_piece).size
+            for start in range(0, size, limit):
+                yield self._read_range(first_piece, start, _allocate(min(limit, size - start)))
+            return
         # Check this before we allocate, because a forged shape could ask for any amount of memory.
-        distinct_pieces = {piece for _, piece in pieces}
+        distinct_pieces = {piece for _, piece in array.pieces}
         if sum(self._extent(piece).size for piece in distinct_pieces) < spec.size:
+            plan_copies(whole_box(shape), [box for box, _ in array.pieces])  # names missing ones
             raise StateError(
                 f"the saved shards of {spec.path} have fewer bytes than its shape needs. "
                 "Use another checkpoint"
             )
+        rows, *row_shape = shape
+        slab_rows = max(1, limit * rows // spec.size)
+        for row in range(0, rows, slab_rows):
+            offset = (row, *[0] * len(row_shape))
+            yield self._join_box(array, ShardBox(offset, (min(slab_rows, rows - row), *row_shape)))
+
+    def _join_box(self, array: StoredArray, wanted: ShardBox) -> memoryview:
+        """Copy whole rows of a sharded array out of its pieces."""
+        itemsize = array.spec.size // math.prod(array.spec.shape)
+        copies = plan_copies(wanted, [box for box, _ in array.pieces])
         # Give each element a last axis of bytes, because NumPy lacks types such as bfloat16.
-        whole = np.empty((*spec.shape, itemsize), np.uint8)
+        joined = np.empty((*wanted.shape, itemsize), np.uint8)
         for copy in copies:
-            box, piece = pieces[copy.piece]
-            target = whole[copy.target]
-            if target.flags.c_contiguous and target.size == piece.spec.size:
-                # The whole shard fills one contiguous range, so read it straight into its place.
-                self._read_piece(piece, into=target.reshape(-1).data)
+            box, piece = array.pieces[copy.piece]
+            rows, *columns = copy.source
+            row_bytes = piece.spec.size // box.shape[0]
+            start, size = rows.start * row_bytes, (rows.stop - rows.start) * row_bytes
+            target = joined[copy.target]
+            if target.flags.c_contiguous and target.size == size:
+                self._read_range(piece, start, target.reshape(-1).data)
             else:
-                shard = np.frombuffer(self._read_piece(piece), np.uint8).reshape(
-                    *box.shape, itemsize
-                )
-                target[...] = shard[copy.source]
+                shard = np.frombuffer(self._read_range(piece, start, _allocate(size)), np.uint8)
+                target[...] = shard.reshape(-1, *box.shape[1:], itemsize)[(slice(None), *columns)]
                 del shard  # free it before we read the next one
-        return whole.reshape(-1).data
+        return joined.reshape(-1).data
 
     @_with_remedy()
     def digest(self, piece: StoredPiece) -> str:
@@ -188,21 +215,29 @@ class StoredFiles:
         return self._extents(piece.rank, piece.section_kind)[piece.spec.path]
 
     @_with_remedy()
-    def _read_piece(self, piece: StoredPiece, into: memoryview | None = None) -> memoryview:
-        """Return the verified bytes of a piece, in the buffer ``into`` if one is given."""
+    def _read_range(self, piece: StoredPiece, start: int, into: memoryview) -> memoryview:
+        """Fill ``into`` with the verified bytes of a piece from ``start`` on, and return it."""
         extent = self._extent(piece)
         offset = 0
-        data = np.empty(extent.size, np.uint8).data if into is None else into
-        for chunk in self._contents.chunks(extent):
-            data[offset : offset + len(chunk)] = chunk
+        wanted = replace(extent, start=extent.start + start, size=len(into))
+        for chunk in self._contents.chunks(wanted):
+            into[offset : offset + len(chunk)] = chunk
             offset += len(chunk)
-        return data
+        return into
 
-    def _open_at(self, file: FileEntry, start: int) -> BinaryIO:
-        return self._open(file.name, start)
 
-    def _open(self, name: str, start: int) -> BinaryIO:
-        path, offset, _ = self._locations[name]
-        file = path.open("rb")
-        file.seek(offset + start)
-        return file
+def _allocate(size: int) -> memoryview:
+    return np.empty(size, np.uint8).data
+
+
+def as_tensor(data: memoryview, dtype: str, shape: tuple[int, ...]) -> torch.Tensor:
+    """Return a torch tensor that uses the memory of ``data``."""
+    import torch
+
+    torch_dtype = getattr(torch, dtype)
+    # ``frombuffer`` refuses an empty buffer.
+    return (
+        torch.frombuffer(data, dtype=torch_dtype).view(shape)
+        if len(data)
+        else torch.empty(shape, dtype=torch_dtype)
+    )

@@ -257,6 +257,9 @@ class RayGroups:
     def drill(self, job_id: str, attempt: int, fault: str, rank: int) -> str:
         return str(self._ask_coordinator(job_id, attempt, "drill", fault=fault, rank=rank))
 
+    def request_checkpoint(self, job_id: str, attempt: int) -> int:
+        return int(self._ask_coordinator(job_id, attempt, "request_checkpoint"))
+
     def stacks(self, job_id: str, attempt: int) -> dict[int, str]:
         return dict(self._ask_coordinator(job_id, attempt, "stacks"))
 

@@ -3,11 +3,15 @@
 from collections.abc import Callable
 
 from keepstep.protocol.reasons import EventReason
+from keepstep.protocol.sanitizing import escape_text
+from keepstep.snapshot.checkpoints.export_formats import ExportOptions
 from orchestrator.accounts.principal import ScopedService
 from orchestrator.clock import WallClock
 from orchestrator.errors import NotFoundError, RefusedError
 from orchestrator.jobs.model.entities import Job, JobEvent, TrackedCheckpoint
+from orchestrator.jobs.model.states import JobState
 from orchestrator.jobs.service.inventory import InventoryUpdater
+from orchestrator.jobs.service.live_jobs import CheckpointRequest
 from orchestrator.jobs.service.references import DataReferences
 from orchestrator.jobs.service.service import JobService
 from orchestrator.jobs.service.start_from import (
@@ -16,12 +20,16 @@ from orchestrator.jobs.service.start_from import (
     find_newest_valid,
 )
 from orchestrator.jobs.store.sql_store import SqlStore
-from orchestrator.storage.checkpoints import ArchiveStream, StoredCheckpoints
+from orchestrator.storage.checkpoints import StoredCheckpoints
+from orchestrator.storage.export import stream_export
+from orchestrator.storage.tar_stream import ArchiveStream
 from workers.contract.messages import CheckpointCheck
+
+_STATES_THAT_SAVE = (JobState.RUNNING, JobState.RECOVERING, JobState.CANCELLING)
 
 
 class CheckpointService(ScopedService):
-    """Finds, verifies, pins and downloads checkpoints."""
+    """Finds, verifies, pins, downloads and exports checkpoints."""
 
     def __init__(
         self,
@@ -141,6 +149,33 @@ class CheckpointService(ScopedService):
         """
         checkpoint = self.checkpoint(ref, step)
         return checkpoint, _ask_storage(checkpoint, self._stored.archive)
+
+    def export(self, ref: str, step: int, options: ExportOptions) -> ArchiveStream:
+        """Return a model from a checkpoint as a tar.
+
+        Raises NotFoundError, RefusedError ``export_not_possible``, and OSError.
+        """
+        try:
+            return stream_export(self.checkpoint(ref, step).url, options)
+        except ValueError as error:
+            raise RefusedError("export_not_possible", escape_text(str(error))) from error
+
+    def find_requested(self, request: CheckpointRequest) -> TrackedCheckpoint | None:
+        """Return the checkpoint that fulfills a request; None if it is still to come.
+
+        Raises NotFoundError, RefusedError ``job_not_running``.
+        """
+        job = self._jobs.job(request.job_id)
+        newest, _ = self._jobs.queries.checkpoints(job.id, 1, None)
+        if newest and newest[0].step >= request.step:
+            return newest[0]
+        if job.attempt != request.attempt or job.state not in _STATES_THAT_SAVE:
+            raise RefusedError(
+                "job_not_running",
+                f"job {job.id} left its nodes before it saved step {request.step}, and is "
+                f"{job.state}; `keepstep job checkpoints {job.id}` lists what it has saved",
+            )
+        return None
 
 
 def _ask_storage[T](checkpoint: TrackedCheckpoint, ask: Callable[[str], T]) -> T:

@@ -1,4 +1,4 @@
-"""Reaches into a running job: the stacks of its ranks, commands beside them, and drills.
+"""Reaches into a running job: its stacks, commands beside its ranks, a checkpoint now, and drills.
 
 The server keeps nothing about a command. Its id says where it runs, so that any server can pass on
 its input and output.
@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from itertools import zip_longest
-from typing import Annotated, Any
+from typing import Annotated, Any, NamedTuple
 
 from keepstep.protocol.reasons import EventReason
 from keepstep.protocol.sanitizing import ValueLimits, escape_text
@@ -42,6 +42,14 @@ MAX_EVENT_CHARS = 2000  # characters of a command in its event
 LongText = Annotated[str, ValueLimits(4 << 20)]
 
 
+class CheckpointRequest(NamedTuple):
+    """An attempt has promised a checkpoint of ``step`` or a later one."""
+
+    job_id: str
+    attempt: int
+    step: int
+
+
 class LiveJobService(ScopedService):
     """Reads the stacks of a running job, and runs commands beside its ranks.
 
@@ -67,6 +75,19 @@ class LiveJobService(ScopedService):
             for rank, text in sorted(stacks.items()):
                 merged.setdefault(text, []).append(rank)
         return merged
+
+    def request_checkpoint(self, ref: str) -> CheckpointRequest:
+        """Let a job save its present state while it trains on.
+
+        Raises like ``stacks``, and RefusedError ``checkpoint_not_possible``.
+        """
+        job = self._require_running_job(ref)
+        with _translate_refusal(lambda why: RefusedError("checkpoint_not_possible", why)):
+            step = validate_response(int, self._groups.request_checkpoint(job.id, job.attempt))
+        text = f"{self.principal.who} asked for a checkpoint after step {step}"
+        event = JobEvent(job.id, self._clock.now(), str(EventReason.REQUESTED), text)
+        self._service.add_event(job, event)
+        return CheckpointRequest(job.id, job.attempt, step)
 
     def open(
         self,

@@ -1,23 +1,27 @@
 """A checkpoint leaves a server as an export, and enters one through ``start_from.path``."""
 
+import io
 import json
 import os
 import shutil
 import subprocess
 import sys
+import tarfile
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 import pytest
-from safetensors.numpy import load_file
+from safetensors.numpy import load, load_file
 from typer.testing import CliRunner
 
 from keepstep import Client
 from keepstep.cli.main import app
 from keepstep.client.errors import ApiError, BadInput, ServerDown
-from keepstep.snapshot.checkpoints.checkpoint import make_scratch_folder
+from keepstep.snapshot.checkpoints.export_formats import ExportOptions
+from keepstep.snapshot.checkpoints.export_target import make_scratch_folder
+from orchestrator.storage.export import plan_archive
 from tests.api.conftest import Running
 from tests.api.server_state import job_and_checkpoints, store_checkpoints  # noqa: F401, a fixture for here too
 from tests.keepstep.restored import read_staged
@@ -26,6 +30,7 @@ from workers.checkpoint import catalog
 from workers.checkpoint.damage import corrupt_byte
 from workers.contract.messages import CheckpointRecord
 from workers.coordinator.checkpoint_listing import read_origin
+from workers.storage.folders import open_folder
 
 pytestmark = pytest.mark.slow
 
@@ -61,6 +66,29 @@ def test_export_takes_the_newest_intact_checkpoint(stored: Stored, tmp_path: Pat
     with pytest.raises(BadInput, match=r"part: this checkpoint has no 'model'\. Choose one of: w, lr"):
         Client().export_checkpoint(name, tmp_path / "new", 10)
     assert [path.name for path in (tmp_path / "new").iterdir()] == ["w.safetensors"]
+
+
+def unpack(tar: bytes) -> dict[str, bytes]:
+    with tarfile.open(fileobj=io.BytesIO(tar)) as opened:
+        return {member.name: opened.extractfile(member).read() for member in opened}
+
+
+def test_rest_exports_a_folder_and_names_what_it_lacks(server: Running, stored: Stored) -> None:
+    files = unpack(server.http.get(f"/api/v1/jobs/{stored[0]}/checkpoints/latest/export", params={"part": "w"}).content)
+
+    np.testing.assert_equal(load(files["step-20/model.safetensors"]), {"w": np.arange(70_000) + 20})
+    assert "Add your own config.json" in json.loads(files["step-20/keepstep-export.json"])["warnings"][0]
+
+
+@pytest.mark.exhaustive
+def test_an_export_reads_from_a_bucket(stored: Stored, s3_url: str) -> None:  # noqa: F811
+    bucket = open_folder(s3_url)
+    for file in Path(stored[1][1].url).iterdir():
+        bucket.write(file.name, [file.read_bytes()])
+
+    files = unpack(b"".join(plan_archive(s3_url, ExportOptions("w", "safetensors", None, None)).chunks))
+
+    np.testing.assert_equal(load(files["step-20/model.safetensors"]), {"w": np.arange(70_000) + 20})
 
 
 @pytest.mark.exhaustive

@@ -63,16 +63,30 @@ def stages():
         expect(f"stage{number}", net.state_dict())
 
 
-def transformers():
-    from transformers import GPT2Config, GPT2LMHeadModel, Trainer, TrainingArguments
+def tiny_gpt():
+    from transformers import GPT2Config, GPT2LMHeadModel
 
-    model = GPT2LMHeadModel(GPT2Config(vocab_size=11, n_positions=4, n_embd=4, n_layer=1, n_head=1, bos_token_id=0, eos_token_id=0))
+    torch.manual_seed(0)
+    return GPT2LMHeadModel(GPT2Config(vocab_size=11, n_positions=4, n_embd=4, n_layer=1, n_head=1, bos_token_id=0, eos_token_id=0))
+
+
+def transformers():
+    from transformers import Trainer, TrainingArguments
+
+    model = tiny_gpt()
     data = [dict.fromkeys(("input_ids", "labels"), torch.tensor([i % 11, 1, 2, 3])) for i in range(48)]
     arguments = TrainingArguments(OUT, use_cpu=True, max_steps=3, learning_rate=0.1, save_strategy="no")
     Trainer(model, arguments, train_dataset=data, callbacks=[keepstep.transformers.KeepStep()]).train()
     expect("model", model.state_dict())
-    if RANK == 0:
-        model.config.save_pretrained(f"{OUT}/pretrained")
+
+
+def wrapped_transformers():
+    """As in a LightningModule, the model is an attribute beside other layers."""
+    run, wrapper = keepstep.start(), nn.ModuleDict({"backbone": tiny_gpt(), "head": nn.Linear(2, 2)})
+    run.restore(model=wrapper)
+    for _ in range(3):
+        run.step()
+    expect("model", wrapper["backbone"].state_dict())
 
 
 def from_pretrained():

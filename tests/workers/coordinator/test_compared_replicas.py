@@ -10,7 +10,7 @@ import pytest
 import keepstep
 from keepstep.protocol.reasons import EventReason
 from keepstep.snapshot.checkpoint_format import MANIFEST, parse_manifest
-from keepstep.snapshot.checkpoints.checkpoint import CheckpointWarning
+from keepstep.snapshot.checkpoints.local_reader import CheckpointWarning
 from tests.workers.local_agents import local_spec
 from workers.contract.messages import Origin, Outcome
 from workers.policy.model.group import Group

@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from keepstep.protocol.report import Source
+from keepstep.protocol.report import ProtectionLevel, ProtectionReport, Source
 from tests.workers.make import (
     BOTH_STOPPED_AT_40,
     GENERATION,
@@ -28,7 +28,7 @@ from tests.workers.make import (
 from workers.contract.agent_messages import RestoreOrder
 from workers.contract.messages import CheckpointRecord, Outcome
 from workers.policy.checkpoint_schedule import RETRY_MAX_S, RETRY_S, checkpoint_backoff_s, choose_checkpoint_step
-from workers.policy.checkpointing import RECENT_RECORDS, apply_task_results
+from workers.policy.checkpointing import RECENT_RECORDS, apply_task_results, want_checkpoint
 from workers.policy.endings import SUCCESS
 from workers.policy.machine import decide_group
 from workers.policy.model.actions import (
@@ -88,6 +88,34 @@ def trains(*records: CheckpointRecord, state: CheckpointState = READ_BACK_DONE, 
 def test_a_step_is_saved_once_all_ranks_have_pinned_it_and_storage_is_ready(before: Group, seen: GroupObservation, actions: Any) -> None:
     decision = decide_group(before, seen, NOW)
     assert (decision.actions, type(decision.group.state)) == (actions, Training)
+
+
+def requested_steps(before: Group, step: int) -> list[int]:
+    actions = decide_group(before, observe_ranks(rank(0, step=step), rank(1, step=step)), NOW).actions
+    return [action.step for action in actions if isinstance(action, RequestCheckpoint)]
+
+
+def test_a_checkpoint_that_a_user_wants_is_requested_until_it_is_stored() -> None:
+    wanted = replace(READ_BACK_DONE, wanted_step=50)
+
+    assert requested_steps(trains(AT_40, state=wanted), step=50) == [52]
+    assert requested_steps(trains(committed(52), state=replace(wanted, read_back=committed(52).url)), step=53) == []
+
+
+def test_after_a_restart_a_wanted_checkpoint_waits_for_its_step() -> None:
+    assert requested_steps(trains(AT_40, state=replace(READ_BACK_DONE, wanted_step=50)), step=45) == []
+
+
+def test_a_user_wants_the_newest_step() -> None:
+    assert want_checkpoint(trains(ranks=(rank(0, step=49), rank(1, step=50)))).checkpointing.wanted_step == 50
+
+
+def test_a_job_without_snapshots_refuses_a_checkpoint_with_its_reason() -> None:
+    report = ProtectionReport(ProtectionLevel.NONE, "the script never calls run.restore")
+    unprotected = replace(TRAINS, protection=replace(TRAINS.protection, report=report))
+
+    with pytest.raises(ValueError, match="the script never calls"):
+        want_checkpoint(unprotected)
 
 
 def test_if_only_some_ranks_drop_a_pinned_snapshot_all_are_asked_for_a_later_step_once() -> None:

@@ -138,6 +138,7 @@ class CheckpointState:
 
     asked: tuple[int, int] = (-1, 0)  # (generation, step) of the last request
     missed: bool = False  # not all ranks have pinned a checkpoint's step, so another one is due
+    wanted_step: int = 0  # a user waits for a checkpoint of this step or a later one
     # (generation, step) of the last failed save; a thread may still write its files.
     failed: tuple[int, int] = (-1, 0)
     failures: int = 0  # failed saves in a row

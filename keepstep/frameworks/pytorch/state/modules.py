@@ -1,8 +1,7 @@
 """Reads the state of an ordinary torch module, and restores it into the module's live tensors.
 
-A snapshot also has what a ``state_dict`` lacks:
-- The flags ``requires_grad`` that training has changed. For the others, the script's values count.
-- A description of a LoRA adapter, so that it can be exported without the script.
+A snapshot also has the flags ``requires_grad`` that training has changed, which a ``state_dict``
+lacks. For the others, the script's values count.
 
 A restart runs the script from the top, so it can restore only what exists there. The structure of
 the parts shows when they no longer match.
@@ -10,8 +9,6 @@ the parts shows when they no longer match.
 
 from __future__ import annotations
 
-import json
-import re
 import sys
 from collections.abc import Mapping
 from typing import Any
@@ -24,8 +21,7 @@ from keepstep.frameworks.pytorch.state.placement import DevicePlacement, restore
 from keepstep.frameworks.pytorch.state.sharded import fit_module, read_into
 from keepstep.frameworks.pytorch.wrappers import unwrap_module
 from keepstep.patches.pytorch import DIRECT_RESTORE
-from keepstep.snapshot.checkpoints.consolidation import adapter_weight_name
-from keepstep.state.arrays import isinstance_by_name, memory_span
+from keepstep.state.arrays import memory_span
 from keepstep.state.in_place import write_in_place
 from keepstep.state.parts import unpack_sequences
 from keepstep.state.saved_arrays import ReadBatch, load_tree
@@ -249,76 +245,3 @@ def optimizer_structure(optimizer: torch.optim.Optimizer) -> dict[str, Any]:
         f"parameter group {i}": len(group["params"])
         for i, group in enumerate(optimizer.param_groups)
     }
-
-
-_WRAPPERS = re.compile(r"\b(?:_fsdp_wrapped_module|_checkpoint_wrapped_module|_orig_mod)\.")
-
-
-def describe_lora_adapters(parts: dict[str, Any]) -> dict[str, str]:
-    """Return a description for each part that has exactly one active LoRA adapter.
-
-    It is one JSON text, which is cheap to save at each step.
-    """
-    if "peft" not in sys.modules:
-        return {}
-    descriptions = {}
-    for name, part in parts.items():
-        if not isinstance(part, torch.nn.Module):
-            continue
-        models: list[Any] = [
-            module for module in part.modules() if isinstance_by_name(module, "peft.PeftModel")
-        ]
-        adapters = [(model, adapter) for model in models for adapter in model.active_adapters]
-        if len(adapters) == 1 and (description := _describe_adapter(*adapters[0])):
-            descriptions[name] = json.dumps(
-                description,
-                default=lambda value: sorted(value) if isinstance(value, set) else str(value),
-            )
-    return descriptions
-
-
-def _describe_adapter(model: Any, adapter: str) -> dict[str, Any] | None:
-    """Return a PEFT model's adapter with its config, or None if it is not LoRA.
-
-    "others" names the weights outside the adapter that differ from the base model too.
-    """
-    config = model.peft_config.get(adapter)
-    if getattr(config, "peft_type", None) != "LORA":
-        return None
-    resized_ids = {
-        id(param)
-        for layer in _resized_embeddings(model.get_base_model())
-        for param in layer.parameters()
-    }
-    named_params = model.named_parameters(remove_duplicate=False)
-    # A weight differs from the base model if it trains, or if its embedding was resized. Remove the
-    # names of wrappers such as FSDP from its path.
-    changed_names = [
-        _WRAPPERS.sub("", name)
-        for name, param in named_params
-        if param.requires_grad or id(param) in resized_ids
-    ]
-    return {
-        "adapter": adapter,
-        "config": config.to_dict(),
-        "others": [name for name in changed_names if not adapter_weight_name(name, adapter)],
-    }
-
-
-def _resized_embeddings(model: Any) -> list[torch.nn.Module]:
-    """Return the embeddings if the script has added tokens. The base model lacks their rows."""
-    try:
-        original = (
-            type(model.config).from_pretrained(model.name_or_path, local_files_only=True)
-            if model.name_or_path
-            else model.config
-        )
-        if original.get_text_config().vocab_size == model.config.get_text_config().vocab_size:
-            return []
-        return [
-            layer
-            for layer in (model.get_input_embeddings(), model.get_output_embeddings())
-            if layer is not None
-        ]
-    except Exception:  # it is not a pretrained language model; its code may raise anything
-        return []

@@ -15,7 +15,8 @@ from torch import nn
 
 import keepstep
 from keepstep.protocol.rank_config import RankPosition
-from keepstep.snapshot.checkpoints.checkpoint import VALUES
+from keepstep.snapshot.checkpoints import contents, export_formats, local_reader
+from keepstep.snapshot.checkpoints.export_formats import VALUES
 from keepstep.snapshot.writing.writer import SnapshotWriter
 from keepstep.state.shards import ARRAY, SCATTERED, make_sharded_node
 from keepstep.state.tree import StateError
@@ -80,6 +81,21 @@ def test_shards_are_joined(warm: WarmLauncher, shm: Path, tmp_path: Path) -> Non
 
 
 @pytest.mark.slow
+def test_stock_pytorch_joins_the_shards_as_the_docs_show(
+    warm: WarmLauncher, shm: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    Path(train_and_store(warm, shm, tmp_path, "sharded")).rename(tmp_path / "step-5000")
+    page = (Path(keepstep.__file__).parent.parent / "docs/reference/checkpoint-format.md").read_text()
+    model = nn.Sequential(nn.Linear(5, 5), nn.BatchNorm1d(5)).bfloat16()
+    monkeypatch.chdir(tmp_path)
+
+    exec(page.split("```python\n")[1].split("```")[0], {"model": model})
+
+    expected = torch.load(tmp_path / "expected-model.pt")
+    assert all(torch.equal(weight, expected[name]) for name, weight in model.named_parameters())
+
+
+@pytest.mark.slow
 def test_each_stage_can_be_read(warm: WarmLauncher, shm: Path, tmp_path: Path) -> None:
     folder = train_and_store(warm, shm, tmp_path, "stages", ranks=1, step=6)
     assert_expected(keepstep.load(folder).read(), tmp_path, "stage2")
@@ -89,8 +105,14 @@ def test_each_stage_can_be_read(warm: WarmLauncher, shm: Path, tmp_path: Path) -
 
 
 @pytest.mark.exhaustive
-def test_from_pretrained_reads_the_model_of_a_trainer(warm_trainers: WarmLauncher, shm: Path, tmp_path: Path) -> None:
-    keepstep.load(train_and_store(warm_trainers, shm, tmp_path, "transformers")).export(tmp_path / "pretrained")
+@pytest.mark.parametrize("how", ["transformers", "wrapped_transformers"])
+def test_from_pretrained_reads_the_shards_and_configuration_of_an_export(
+    warm_trainers: WarmLauncher, shm: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, how: str
+) -> None:
+    monkeypatch.setattr(export_formats, "SHARD_BYTES", 500)
+    checkpoint = keepstep.load(train_and_store(warm_trainers, shm, tmp_path, how))
+    folder = checkpoint.export(tmp_path / "pretrained", format="pretrained")
+    assert len(list(folder.glob("model-*-of-*.safetensors"))) > 1
     warm_trainers.alone("train_exported.py from_pretrained", tmp_path, OUT=str(tmp_path))
     assert_expected(torch.load(tmp_path / "expected-pretrained.pt"), tmp_path)
 
@@ -157,7 +179,7 @@ def test_an_export_that_from_pretrained_would_ignore_has_a_warning(shm: Path, tm
 
 def test_damage_is_never_read(shm: Path, tmp_path: Path) -> None:
     folder = store_models(shm, tmp_path, {"w": torch.ones(9000)})
-    data = b"".join(stream_archive(folder)[1])
+    data = b"".join(stream_archive(folder).chunks)
     (tar := tmp_path / "a.tar").write_bytes(data)
     assert keepstep.load(tar).read()["w"].sum() == 9000
     tar.write_bytes(data[:20_000])
@@ -184,3 +206,42 @@ def test_memory_depends_on_the_largest_tensor(shm: Path, tmp_path: Path, format:
         assert largest < tracemalloc.get_traced_memory()[1] < 3 * largest
     finally:
         tracemalloc.stop()
+
+
+def test_an_export_reads_little_more_than_its_weights(shm: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def make_layers(rank: int) -> dict[str, Any]:
+        """Layers of two sizes alternate, and no shard ends at a block."""
+        rows = {f"layer{index}": 500 if index % 2 else 700 for index in range(40)}
+        return {
+            name: make_sharded_node((2 * count, 250), ["S(0)"], (rank * count, 0), torch.ones(count, 250)) for name, count in rows.items()
+        }
+
+    for rank in range(2):
+        writer = SnapshotWriter(shm, RankPosition(rank, 2, rank, 2, 0), 0)
+        writer.write(1, {}, {"parts": {"model": make_layers(rank), "optimizer": make_layers(rank)}}, pin=False)
+    checkpoint = keepstep.load(store_checkpoint(shm, tmp_path / "storage", 1, 2))
+    sizes_read = []
+    read_exactly = contents.read_exactly
+    monkeypatch.setattr(contents, "read_exactly", lambda file, size, name: sizes_read.append(size) or read_exactly(file, size, name))
+
+    exported = checkpoint.export(tmp_path / "model.safetensors")
+
+    assert sum(sizes_read) < 1.1 * exported.stat().st_size
+
+
+@pytest.mark.parametrize("axis", [None, 0, 1], ids=["whole", "rows", "columns"])
+def test_slabs_make_up_the_whole_array(shm: Path, tmp_path: Path, axis: int | None) -> None:
+    whole = np.arange(70.0).reshape(7, 10)
+    two_rows = 2 * whole[0].nbytes
+    models = [{"w": whole}]
+    if axis is not None:
+        offsets = [(0, 0), (3, 0) if axis == 0 else (0, 3)]
+        halves = zip(offsets, np.split(whole, [3], axis), strict=True)
+        models = [{"w": make_sharded_node(whole.shape, [], offset, half.copy())} for offset, half in halves]
+    folder = store_models(shm, tmp_path, *models)
+    files = local_reader.StoredFiles(local_reader.open_local_contents(Path(folder)))
+
+    slabs = [bytes(slab) for slab in files.read_slabs(keepstep.load(folder)._join_part("model")["w"], two_rows)]
+
+    assert max(map(len, slabs)) == two_rows
+    assert b"".join(slabs) == whole.tobytes()
