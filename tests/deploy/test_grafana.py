@@ -116,7 +116,7 @@ def test_rules_and_panels_parse(tmp_path: Path) -> None:
     promtool("check", "rules", tmp_path / "panels.yaml")
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @needs_promtool
 def test_alerts_fire_when_they_should() -> None:
     promtool("test", "rules", Path(__file__).with_name("alerts.test.yaml"))

@@ -80,7 +80,7 @@ def test_a_node_has_time_to_drain_while_its_storage_is_mounted() -> None:
     assert {"network-online.target", "remote-fs.target", "mnt.mount"} <= set(after)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_stop_runs_keepstep_down_although_the_server_still_starts(tmp_path: Path) -> None:
     starting = ["flock", "--no-fork", str(tmp_path / "server.lock"), "sh", "-c", "echo; read _"]
     with subprocess.Popen(starting, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as server:

@@ -127,7 +127,7 @@ def test_a_loader_gives_what_batches_give() -> None:
     assert len(Batches(22, 6, seed=2, rank=0, world_size=1).loader(Numbers(22))) == 4
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_what_a_worker_draws_depends_on_the_sample_only() -> None:
     (whole,) = load_epoch(1, 0)
     assert len({draw for _, draw in whole}) == 22

@@ -151,7 +151,7 @@ def test_an_attempt_that_ran_at_the_backup_ends_at_no_cost(backup: Path, tmp_pat
         assert SqlStore(engine).open_jobs()[0][0].stop_cause is StopCause.TAKEDOWN
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_the_next_server_outranks_all_servers_since_the_backup_and_keeps_to_the_cluster(sqlite_store: SqlStore, tmp_path: Path) -> None:
     source = settings(tmp_path, f"sqlite:///{tmp_path}/keepstep.db")
     with maintenance.open_database(source.database_url) as engine:
@@ -214,7 +214,7 @@ def test_a_backup_of_a_newer_version_is_refused(backup: Path, tmp_path: Path) ->
         restore_database(settings(tmp_path), backup, force=False)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_nothing_is_restored_while_storage_cannot_be_read(backup: Path, tmp_path: Path) -> None:
     shutil.rmtree(tmp_path / "storage/jobs")
     (tmp_path / "storage/jobs").write_text("not a folder")
@@ -226,7 +226,7 @@ def test_nothing_is_restored_while_storage_cannot_be_read(backup: Path, tmp_path
     assert not maintenance.database_exists(target)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_backup_that_fails_leaves_no_file_and_overwrites_none(url: str, engine: Engine, tmp_path: Path) -> None:
     (folder := tmp_path / "backups").mkdir()
     (folder / "older.db").write_text("older")

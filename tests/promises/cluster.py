@@ -4,6 +4,7 @@ import shlex
 import shutil
 import subprocess
 import sys
+import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -18,6 +19,7 @@ from tests.waiting import wait_for
 KEEPSTEP = Path(sys.executable).with_name("keepstep")
 ENDED = ("SUCCEEDED", "FAILED", "CANCELLED")
 LIMIT_S = 120  # only a guard against hangs
+STATE_POLL_S = 2  # it only ends a hopeless wait early, and each request takes CPU from the job
 # A monitor's first check imports each framework. So monitors start only when a test asks for a check.
 HEALTH_SETTINGS = "start_delay_seconds = 3600\npoll_seconds = 0.5\nload_seconds = 0.5\n"
 
@@ -179,8 +181,12 @@ class Job:
     def wait_until(self, what: str, check: Callable[[], Any]) -> Any:
         """Return the first true answer of ``check``. Fail with the job's story as soon as the job has ended without one."""
 
+        state, state_read_at = None, time.monotonic()
+
         def check_while_active() -> Any:
-            state = self.get()["state"]
+            nonlocal state, state_read_at
+            if time.monotonic() > state_read_at + STATE_POLL_S:
+                state, state_read_at = self.get()["state"], time.monotonic()
             answer = check()
             assert answer or state not in ENDED, f"the job is {state}, but the test waits until {what}"
             return answer

@@ -44,7 +44,7 @@ def test_a_script_reports_its_steps(warm_trainers, shm, command, previous_fault)
 
 
 @pytest.mark.skipif(not PYTHON_WITH_PEFT.exists(), reason="`make .venv-newest/.stacks` installs peft")
-@pytest.mark.parametrize("command", NEED_PEFT)
+@pytest.mark.parametrize("command", [pytest.param(NEED_PEFT[0], marks=pytest.mark.exhaustive), *NEED_PEFT[1:]])
 def test_the_script_with_lora_reports_its_steps(tmp_path, command):
     script, *options = command.split()
     env = os.environ | plan_two_steps("kill") | {"HF_HUB_OFFLINE": "1"}

@@ -65,6 +65,7 @@ def test_in_place_a_build_for_cpus_trains_beside_working_gpus(warm: WarmLauncher
     assert warm.run(shm, 1, f"{USE_GPUS} keepstep", [0], **GIVEN_TWO | driver, KEEPSTEP_IN_PLACE="1")[0]["device="] == "cpu"
 
 
+@pytest.mark.exhaustive
 def test_tensorflow_does_not_fall_back(warm_tensorflow: WarmLauncher, shm: Path, driver: dict[str, str]) -> None:
     warm_tensorflow.run(shm, 1, f"{USE_GPUS} keepstep", [1], **GIVEN_TWO | driver | DRIVER_NOT_READY, KEEPSTEP_FRAMEWORK="tensorflow")
     assert verdict_on(warm_tensorflow)[0] == "hardware"
@@ -77,6 +78,7 @@ def test_trainers_do_not_fall_back(warm_trainers: WarmLauncher, shm: Path, drive
     assert verdict_on(warm_trainers)[0] == "hardware"
 
 
+@pytest.mark.exhaustive
 def test_jax_does_not_fall_back(tmp_path: Path, shm: Path, driver: dict[str, str]) -> None:
     with closing(WarmLauncher(tmp_path, framework="jax", JAX_PLATFORMS="", **GIVEN_TWO | driver | DRIVER_NOT_READY)) as launcher:
         launcher.run(shm, 1, f"{USE_GPUS} jax", [1])

@@ -9,7 +9,7 @@ from tests.keepstep.warm import WarmLauncher
 GUIDE = Path(__file__).parents[3] / "docs" / "how-to/parameter-servers.md"
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_the_script_of_the_guide_runs_alone_and_a_step_waits_for_its_work(warm_tensorflow: WarmLauncher, tmp_path: Path) -> None:
     script = GUIDE.read_text().split("```python\n")[1].split("```")[0].replace("< 1000", "< 2")
     script += "[coordinator.schedule(train_batch, next(batches)) for _ in range(20)]\nrun.step()\n"

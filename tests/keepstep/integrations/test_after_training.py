@@ -24,6 +24,7 @@ def test_the_final_state_outlasts_a_freed_trainer_and_sigterm(warm_trainers: War
     assert (resumed["weights0="], resumed["weights1="]) == (first["weights0="], first["weights1="])
 
 
+@pytest.mark.exhaustive
 def test_sigterm_ends_a_script_after_a_fit_of_keras(warm_tensorflow: WarmLauncher, shm: Path, tmp_path: Path) -> None:
     variables = {"CWD": str(tmp_path), "KEEPSTEP_CHECKPOINT_DIR": str(tmp_path)}
     warm_tensorflow.run(shm, 1, "fit_unchanged.py keras terminate", [-signal.SIGTERM], None, **variables)

@@ -27,6 +27,7 @@ def save_config(folder: Path, generation: int, monkeypatch: pytest.MonkeyPatch) 
     return parser
 
 
+@pytest.mark.exhaustive
 def test_a_restart_replaces_the_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     save_config(tmp_path, 1, monkeypatch).save.assert_called_once()
 

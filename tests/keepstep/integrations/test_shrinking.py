@@ -51,18 +51,19 @@ def job(warm_trainers: WarmLauncher, shm: Path, tmp_path: Path) -> ShrinkingJob:
     return ShrinkingJob(warm_trainers, shm, tmp_path)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("args", "shrinks_at", "grows_at"),
     [
         # An epoch has five steps. Its last window is short, and the ranks fill up its last batch.
         ("transformers ddp samples:49 logs_loss", 2, 8),
         ("lightning ddp samples:49", 2, 8),
-        pytest.param("transformers fsdp samples:49", 5, 9, marks=exhaustive),
-        pytest.param("lightning fsdp samples:49", 5, 9, marks=exhaustive),
-        pytest.param("transformers ddp samples:49 own_loss workers:1 accumulation:1", 6, 18, marks=exhaustive),
-        pytest.param("transformers ddp samples:47 local_average drop_last tokens", 3, 9, marks=exhaustive),
-        pytest.param("lightning ddp samples:49 limit:7 workers:1 accumulation:1", 6, 14, marks=exhaustive),
-        pytest.param("lightning ddp samples:47 drop_last", 3, 9, marks=exhaustive),
+        ("transformers fsdp samples:49", 5, 9),
+        ("lightning fsdp samples:49", 5, 9),
+        ("transformers ddp samples:49 own_loss workers:1 accumulation:1", 6, 18),
+        ("transformers ddp samples:47 local_average drop_last tokens", 3, 9),
+        ("lightning ddp samples:49 limit:7 workers:1 accumulation:1", 6, 14),
+        ("lightning ddp samples:47 drop_last", 3, 9),
     ],
 )
 def test_two_ranks_then_one_then_two_train_the_same(job: ShrinkingJob, args: str, shrinks_at: int, grows_at: int) -> None:

@@ -31,7 +31,7 @@ def test_autocast_with_a_scaler_resumes_exactly(warm: WarmLauncher, shm: Path) -
     assert scales[6:] != sorted(scales[6:], reverse=True), "the scale must grow after the last kill"
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_trial_is_short_seeded_and_can_force_fp32(warm: WarmLauncher) -> None:
     mixed, again, other, full = (
         warm.run(None, 1, "train_mixed.py 100 bfloat16", [0], **each)[0]

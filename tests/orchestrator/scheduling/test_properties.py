@@ -58,6 +58,7 @@ def check_pass(cluster: Replay, decided: SchedulingResult) -> None:
     assert not any(job.preemptions for job in cluster.running.values() if not job.request.preemptible)
 
 
+@pytest.mark.exhaustive
 @EXAMPLES
 @given(clusters(), jobs(st.just(1e9), 60.0))
 def test_without_arrivals_and_new_levels_preemptions_end(made: tuple[list[str], SchedulerConfig], endless: list[Job]) -> None:
@@ -84,6 +85,7 @@ def test_every_job_ends_that_an_idle_cluster_would_start(made: tuple[list[str], 
         assert again.ended_at is None
 
 
+@pytest.mark.exhaustive
 @settings(EXAMPLES, max_examples=25)
 @given(
     st.sampled_from(["fifo", "least_run_time"]),

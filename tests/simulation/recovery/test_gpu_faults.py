@@ -188,6 +188,7 @@ def test_an_outage_that_outlasts_attempts_is_one_incident(run: Run, flaw: str) -
     assert lost_steps(run) <= 1
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("flaw", ["no fabric", "dead port"], ids=["ranks hang", "ranks raise"])
 def test_two_hours_without_a_step_suspend_the_job(run: Run, flaw: str) -> None:
     training_on_gpus(run)
@@ -238,6 +239,7 @@ def test_an_illegal_memory_access_on_every_node_fails_the_job_and_blames_no_node
     assert not any(record.strikes for record in run.store.nodes.records().values())
 
 
+@pytest.mark.exhaustive
 @with_nodes(2)
 def test_without_a_free_node_three_illegal_memory_accesses_make_the_node_suspect(run: Run) -> None:
     group = training_on_gpus(run)
@@ -248,6 +250,7 @@ def test_without_a_free_node_three_illegal_memory_accesses_make_the_node_suspect
     assert run.wait(600, lambda: run.store.nodes.records()["node1"].has_condition(ServerCondition.SUSPECT))
 
 
+@pytest.mark.exhaustive
 @with_nodes(8)
 def test_a_script_with_sporadic_illegal_memory_accesses_moves_only_three_times_a_day(run: Run) -> None:
     group = training_on_gpus(run, nodes=1)

@@ -73,6 +73,7 @@ def test_a_read_that_stops_is_noticed(run: Run) -> None:
     assert run.wait(job(run).spec.timeouts.start_s + 30, lambda: "delivered no data" in job(run).message)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("verb", "state"), [("suspend", JobState.SUSPENDED), ("cancel", JobState.CANCELLED)])
 def test_a_request_to_end_waits_for_slow_storage(run: Run, verb: str, state: JobState) -> None:
     start_training(run, nodes=2)
@@ -92,6 +93,7 @@ def test_a_suspend_gives_up_a_write_that_stops(run: Run) -> None:
     assert "no progress" in event_messages(run, 0, "CheckpointFailed")[-1]
 
 
+@pytest.mark.exhaustive
 @with_nodes(2)
 def test_a_preemption_waits_for_slow_storage(run: Run) -> None:
     start_training(run, nodes=2)

@@ -139,6 +139,7 @@ def test_a_job_that_could_add_a_module_to_python_is_refused(public_tmp: Path) ->
     assert f"could add code to {public_tmp};" in run_isolate(public_tmp, MORE_CODE=str(public_tmp))["problem"]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("mark", [(), (MARK,)], ids=["coordinator", "agent"])
 def test_an_outage_of_the_storage_is_not_the_jobs_error(public_tmp: Path, mark: tuple[str, ...]) -> None:
     found = run_isolate(public_tmp, *mark, storage="not-mounted/job")
@@ -146,6 +147,7 @@ def test_an_outage_of_the_storage_is_not_the_jobs_error(public_tmp: Path, mark: 
     assert (found["uid"], found["is_transient"]) == (NOBODY, True)
 
 
+@pytest.mark.exhaustive
 def test_a_storage_that_refuses_root_needs_an_admin(public_tmp: Path) -> None:
     found = run_isolate(public_tmp, storage="/sys/job")
     assert "Root must be able to write" in found["problem"]

@@ -14,7 +14,7 @@ from workers.contract.orders import LaunchRanks
 from workers.policy.model.actions import TerminateRanks
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 async def test_a_node_with_a_stuck_rank_offers_its_snapshots_and_launches_only_once_it_has_ended(tmp_path: Path, freezer: Freezer) -> None:
     async with led(local_spec(tmp_path)) as group:
         (agent,) = group.agents

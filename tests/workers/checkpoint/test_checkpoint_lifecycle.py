@@ -135,6 +135,7 @@ async def test_a_write_that_hangs_does_not_hold_up_the_next_checkpoint(tmp_path:
         assert [c.step for c in list_checkpoints(str(tmp_path)) if c.step == 20 and c.problem is None] == []
 
 
+@pytest.mark.exhaustive
 @pytest.mark.usefixtures("short_storage_timeouts")
 async def test_no_more_than_two_writes_are_left_hanging(tmp_path: Path) -> None:
     pipes = [make_write_hang(tmp_path, step) for step in range(200, 5000, 200)]  # a step is left out if the write before it still runs

@@ -234,6 +234,7 @@ def test_a_failed_write_gives_back_only_its_own_frozen_file(shm: Path, tmp_path:
     assert verify_checkpoint(kept.url) is None
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("noticed_by", ["a new attempt", "a verification"])
 def test_the_next_checkpoint_repairs_all_that_need_a_damaged_file(job: Job, noticed_by: str) -> None:
     old = job.save()

@@ -69,6 +69,7 @@ def test_a_checkpoint_round_trips(shm: Path, s3_url: str) -> None:
         save(shm, s3_url, writer, 30)
 
 
+@pytest.mark.exhaustive
 def test_rights_for_one_prefix_are_enough(shm: Path, s3_prefix: str, tmp_path: Path) -> None:
     require_writable(s3_prefix)
     assert open_folder(s3_prefix).child("jobs").folders() == []
@@ -84,6 +85,7 @@ def test_rights_for_one_prefix_are_enough(shm: Path, s3_prefix: str, tmp_path: P
     assert remove_checkpoint(url)
 
 
+@pytest.mark.exhaustive
 def test_a_checkpoint_carries_sketches_until_it_is_removed(shm: Path, s3_url: str) -> None:
     url = save(shm, s3_url, SnapshotWriter(shm, RankPosition(0, 1, 0, 1, 0), 0), 19)
     sketch = SketchFile(SketchHeader(19, 20, 0, 1, 1.0, None), b"values")

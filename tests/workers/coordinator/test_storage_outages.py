@@ -77,6 +77,7 @@ async def wait_for_step(group: Group, step: int) -> None:
     )
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     "outage", [pytest.param("x" * 300, id="errors", marks=pytest.mark.exhaustive), pytest.param("bare", id="not mounted")]
 )

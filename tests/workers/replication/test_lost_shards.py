@@ -146,9 +146,8 @@ def run_after_two_steps(
     asyncio.run(main())
 
 
-@pytest.mark.parametrize(
-    ("script", "nodes"), [(PLAIN, 3), pytest.param(FULLY_SHARD, 2, marks=pytest.mark.exhaustive)], ids=["parity", "mirror of fully_shard"]
-)
+@pytest.mark.exhaustive
+@pytest.mark.parametrize(("script", "nodes"), [(PLAIN, 3), (FULLY_SHARD, 2)], ids=["parity", "mirror of fully_shard"])
 def test_lost_nodes_come_back_one_after_the_other(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, script: str, nodes: int) -> None:
     async def scenario(job: Job) -> None:
         assert await job.lose(0) == (Source.PEER, 2)

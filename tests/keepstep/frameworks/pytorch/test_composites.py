@@ -34,7 +34,7 @@ def digests(outputs: list[dict[str, str]]) -> list[str]:
     return [output["digest="] for output in outputs]
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("options", ["fsdp", *(pytest.param(each, marks=exhaustive) for each in ("fsdp duck", "fsdp sgd", "ddp"))])
 def test_a_stateful_resumes_exactly(warm_trainers: WarmLauncher, shm: Path, options: str) -> None:
     program = f"train_stateful.py {options}"

@@ -33,10 +33,12 @@ def test_exact_resume_and_export(runs: ShardedRuns, options: str, ranks: int, ki
     runs.assert_exact(options, kills)
 
 
+@pytest.mark.exhaustive
 def test_ranks_gather_alike_if_one_skips_a_snapshot(runs: ShardedRuns) -> None:
     assert len(step_lines(runs.run("critic version2 synced evaluates skips", STEPS="4"))) == 4
 
 
+@pytest.mark.exhaustive
 def test_a_stop_and_a_checkpoint_wait_for_the_end_of_the_window(runs: ShardedRuns) -> None:
     runs.ranks = 1  # it would stop at once
     assert len(step_lines(runs.run("accumulates term:4"))) == 6

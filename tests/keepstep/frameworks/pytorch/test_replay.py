@@ -83,6 +83,7 @@ def read_epochs(loader: DataLoader[Any], saved: Any = None) -> dict[tuple[int, i
     return found
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("make", [eager_sampler_loader, augmenting_loader, persistent_augmenting_loader])
 def test_an_undisturbed_loader_gives_the_batches_of_a_bare_one(make: Callable[[], Any]) -> None:
     torch.manual_seed(1)
@@ -91,6 +92,7 @@ def test_an_undisturbed_loader_gives_the_batches_of_a_bare_one(make: Callable[[]
     assert [batch for batch, _ in read_epochs(make()).values()] == bare
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("make", [augmenting_loader, persistent_augmenting_loader])
 @pytest.mark.parametrize("kill", [(0, 1), (0, 8), (1, 11)])
 def test_workers_draw_the_same_numbers_after_two_restarts(make: Callable[[], Any], kill: tuple[int, int]) -> None:
@@ -126,6 +128,7 @@ def test_a_restart_that_loses_random_state_names_the_batch(make: Callable[[], An
     assert "Batch 5 of epoch 1 differs" in capsys.readouterr().err
 
 
+@pytest.mark.exhaustive
 def test_a_position_that_is_saved_again_before_its_first_batch_still_resumes(capsys: pytest.CaptureFixture[str]) -> None:
     straight, position = read_epochs(eager_sampler_loader()), DataPosition(print_warning, None, nullcontext)
     _, (epoch, state, generator) = straight[0, 5]

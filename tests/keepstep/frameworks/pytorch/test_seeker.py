@@ -26,6 +26,7 @@ def test_a_restart_seeks_instead_of_reading_the_epoch_again(
     assert reads_of_exact_restart(warm_trainers, shm, tmp_path, ranks, args, kills) < 250
 
 
+@pytest.mark.exhaustive
 def test_a_stateful_loader_of_accelerate_shuffles_as_it_does_alone(warm_trainers: WarmLauncher, shm: Path, tmp_path: Path) -> None:
     (in_job,) = warm_trainers.run(shm, 1, "train_streams.py 3 accelerate stateful", [0], CWD=str(tmp_path))
     (alone,) = warm_trainers.run(None, 1, "train_streams.py 3 accelerate stateful bare", [0], CWD=str(tmp_path))

@@ -165,8 +165,8 @@ def test_an_unsafe_library_costs_only_its_own_import(
         assert reason in launcher.ready.left_to_ranks[name]
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("flags", [[], pytest.param(["-O"], marks=pytest.mark.exhaustive, id="cold start")])
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("flags", [[], pytest.param(["-O"], id="cold start")])
 def test_a_rank_draws_the_numbers_of_its_seed(launch: Callable[..., LauncherProcess], flags: list[str]) -> None:
     code = "import random, numpy, torch; print(random.random(), numpy.random.rand(), torch.rand(1, dtype=float).item())"
     launcher = launch(["python", *flags, "-c", code], framework="pytorch")

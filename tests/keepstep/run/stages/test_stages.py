@@ -410,7 +410,7 @@ def test_ranks_resume_exactly_in_each_stage_and_between_stages(seeds: SeedStages
     assert {kind for _, kind, _ in read_notes(seeds.shm, ()).values()} == {"StageStarted"}
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_ranks_agree_on_the_last_snapshot_if_only_one_changes_its_model(seeds: SeedStages) -> None:
     straight = seeds.run("1,2 reload", KEEPSTEP_SNAPSHOT_EVERY="2")
     seeds.run("1,2 reload kill:8", KEEPSTEP_SNAPSHOT_EVERY="2")
@@ -418,7 +418,7 @@ def test_ranks_agree_on_the_last_snapshot_if_only_one_changes_its_model(seeds: S
     assert [lines[f"weights{seed}="] for seed in (1, 2)] == [straight[f"weights{seed}="] for seed in (1, 2)]
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("ranks", [2, 1])
 def test_a_checkpoint_has_the_finished_stages_too(seeds: SeedStages, ranks: int, tmp_path_factory: pytest.TempPathFactory) -> None:
     straight = seeds.run("1,2,3")

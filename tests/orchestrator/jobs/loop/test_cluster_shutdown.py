@@ -82,7 +82,7 @@ def test_a_running_job_is_stopped_and_later_resumes_at_no_cost(control_plane: Si
     assert (again.state, again.attempt, again.failures) == (JobState.SUCCEEDED, 2, ())
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_down_waits_for_a_slow_write(control_plane: SimulatedPlane) -> None:
     job, _ = start_training(control_plane)
     control_plane.cluster.storage.write_s = 2 * SAVE_STALL_S

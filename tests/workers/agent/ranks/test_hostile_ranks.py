@@ -1,6 +1,8 @@
 """Real ranks that write what KeepStep never would."""
 
 import asyncio
+import os
+from collections.abc import Callable
 from pathlib import Path
 
 import pytest
@@ -17,10 +19,11 @@ shm = pathlib.Path("../shm")
 """
 
 
-def run_rank(home: Path, script: str) -> LocalRanks:
+def run_rank(home: Path, script: str, once_watched: Callable[[], None] = lambda: None) -> LocalRanks:
     async def run() -> LocalRanks:
         async with ranked(home, PRELUDE + script) as node:
             await node.until(lambda: node.ranks.reports()[0].phase)
+            once_watched()
             (node.work / "watched").touch()
             assert [rank.exit_code for rank in await node.all_ended()] == [0]
             return node
@@ -51,9 +54,10 @@ def test_pipes_and_a_truncated_status_page_do_not_stop_the_agent(tmp_path: Path)
 os.mkfifo(shm / "note-ColdStart-1")
 os.mkfifo(shm / "error-0.json")
 while not os.path.exists("watched"): time.sleep(0.01)
-os.truncate(shm / "board-0", 8192)
 """
-    texts = " ".join(text for _, _, text in run_rank(tmp_path, script).context.notes)
+    # The test truncates it between two reads of the agent. During one, SIGBUS would end this process.
+    node = run_rank(tmp_path, script, once_watched=lambda: os.truncate(tmp_path / "shm/board-0", 8192))
+    texts = " ".join(text for _, _, text in node.context.notes)
     assert "it cannot be read" in texts
     assert "its status page was truncated" in texts
 

@@ -47,6 +47,7 @@ def test_strings_have_the_same_hash_in_every_launcher(tmp_path: Path, monkeypatc
     assert run(tmp_path, "print(hash('a'))") == run(tmp_path, "print(hash('a'))")
 
 
+@pytest.mark.exhaustive
 def test_a_daemon_without_the_jobs_mark_ends_with_a_killed_launcher(tmp_path: Path) -> None:
     assert subprocess.check_output([sys.executable, "-c", LOSES_ITS_LAUNCHER, tmp_path], text=True) == "None\n"
 
