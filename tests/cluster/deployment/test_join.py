@@ -18,7 +18,7 @@ from tests.cluster.hosts import run
 
 pytestmark = [
     pytest.mark.cluster,
-    pytest.mark.slow,
+    pytest.mark.exhaustive,
     pytest.mark.skipif(os.geteuid() != 0 or not shutil.which("ip"), reason="makes a network namespace: needs root and iproute2"),
 ]
 SERVER_IP, JOINING_IP = "10.79.0.1", "10.79.0.2"

@@ -21,7 +21,7 @@ from api.cli.gpu_doctor.machine import cluster_has_gpus
 from tests.accelerators.devices import SIMULATED
 from tests.cluster.conftest import KEEPSTEP
 
-pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.timeout(1200)]
+pytestmark = [pytest.mark.cluster, pytest.mark.exhaustive, pytest.mark.timeout(1200)]
 
 
 @contextmanager
@@ -44,7 +44,6 @@ def running_doctor(gpus: str, wait_for_file: str, *options: str) -> Iterator[sub
         assert [*Path(folder).glob("k*"), *filter(os.path.exists, (cluster["temp_dir"], f"/dev/shm/ks-{cluster['id']}"))] == []
 
 
-@pytest.mark.exhaustive
 def test_every_check_passes_on_two_gpus() -> None:
     with running_doctor("0,1", wait_for_file="storage/**/*.log") as command:
         assert cluster_has_gpus(), "a second test would take the same GPUs"
@@ -71,7 +70,6 @@ def test_the_short_form_passes_on_a_cpu_in_an_environment_without_keepstep(tmp_p
         assert (len(checks), command.wait()) == (9, 0)
 
 
-@pytest.mark.exhaustive
 def test_every_case_passes_on_a_cpu_unless_it_lacks_a_library() -> None:
     with running_doctor("", "cluster.json", "--full", "--cpu", "--state-gb", "0.01") as command:
         checks = {check["name"]: check for check in json.load(command.stdout)["items"]}
@@ -83,7 +81,6 @@ def test_every_case_passes_on_a_cpu_unless_it_lacks_a_library() -> None:
         assert (checks["size"]["figures"], command.wait()) == ({"bytes": 10**7}, 0)
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("wait_for_file", ["cluster.json", "storage/**/*.log"], ids=["starting", "training"])
 def test_ctrl_c_leaves_nothing_behind(wait_for_file: str) -> None:
     with running_doctor("0,1", wait_for_file) as command:

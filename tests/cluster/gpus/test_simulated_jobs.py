@@ -18,7 +18,7 @@ from tests.cluster.conftest import Job, Server, kill, wait_for, weights_hash
 from tests.cluster.disturbing import kill_nodes_of
 from tests.keepstep.warm import WarmLauncher
 
-pytestmark = [pytest.mark.cluster, pytest.mark.slow]
+pytestmark = [pytest.mark.cluster, pytest.mark.exhaustive]
 DEVICES = SIMULATED | {"SIMULATED_DEVICES": "0,1,2,3", "ACCELERATE_USE_CPU": "false"}
 JOBS = PROGRAMS / "jobs"
 RANK_DIES_AT = 4  # in the first epoch
@@ -50,14 +50,7 @@ def train_undisturbed(script: str, home: Path) -> str:
     return digest
 
 
-@pytest.mark.parametrize(
-    "script",
-    [
-        "with_torch.py",
-        pytest.param("with_lightning.py", marks=pytest.mark.exhaustive),
-        pytest.param("with_transformers.py", marks=pytest.mark.exhaustive),
-    ],
-)
+@pytest.mark.parametrize("script", ["with_torch.py", "with_lightning.py", "with_transformers.py"])
 def test_a_job_survives_the_loss_of_a_rank_and_a_node(server: Server, tmp_path: Path, script: str) -> None:
     env = DEVICES | {"HOLDS": f"{RANK_DIES_AT} {NODE_DIES_AT}"}
     files = {"train.py": (JOBS / script).read_text(), "held.py": (JOBS / "held.py").read_text()}

@@ -78,9 +78,7 @@ async def wait_for_step(group: Group, step: int) -> None:
 
 
 @pytest.mark.exhaustive
-@pytest.mark.parametrize(
-    "outage", [pytest.param("x" * 300, id="errors", marks=pytest.mark.exhaustive), pytest.param("bare", id="not mounted")]
-)
+@pytest.mark.parametrize("outage", [pytest.param("x" * 300, id="errors"), pytest.param("bare", id="not mounted")])
 def test_a_kill_an_error_and_the_end_wait_for_the_storage(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, outage: str) -> None:
     async def run() -> GroupReport:
         mount(tmp_path, "real")
