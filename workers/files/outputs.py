@@ -7,10 +7,14 @@ A link is stored as the files that it leads to, but only inside ``work/`` and ``
 
 import os
 import stat
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
+from itertools import batched
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, NamedTuple
 
+import xxhash
 from pydantic import Field, TypeAdapter
 
 from keepstep.common.secret_files import is_secret_file
@@ -26,12 +30,20 @@ from workers.files.tree import (
     resolve_name,
     walk_files,
 )
-from workers.storage.folders import LocalFolder, ReadableFolder, open_folder, read_small_file
+from workers.storage.folders import (
+    LocalFolder,
+    ReadableFolder,
+    RemoteFolder,
+    open_folder,
+    read_small_file,
+)
 from workers.storage.records import FolderOwner, check_ownership
 
 FOLDER = "outputs"
 MANIFEST_BYTES = 64 << 20
 MAX_FILES = 100_000
+SMALL_BYTES = 256 << 10
+BATCH_FILES = 100
 
 
 @dataclass(frozen=True)
@@ -81,18 +93,64 @@ def store_outputs(spec: GroupSpec, generation: int, home: Path, tick: TickCallba
         outputs_folder.remove(f"{name}.json")
         tick()
         outputs_folder.child(name).remove_all()
+        target = outputs_folder.child(name)
         stored = []
-        for path, (real_name, info) in sorted(output.files.items()):
-            # If the output is a single file, nothing follows its path, so we use its name.
-            path_in_output = path[len(spec.outputs[name]) + 1 :] or os.path.basename(path)
-            folder, base = locate_file(outputs_folder.child(name), path_in_output)
-            chunks = read_unchanged(LocalFolder(home, home), real_name, info, tick)
-            size, xxh3 = folder.write(base, chunks)
-            stored.append(OutputFile(path_in_output, size, xxh3))
+        for copies in _plan_batches(output, spec.outputs[name]):
+            stored += _copy_batch(LocalFolder(home, home), target, tick, copies)
+        stored.sort(key=lambda file: file.path)
+        if stored:
+            target.sync()
         tick()
         check_ownership(spec.storage_url, owner)
         outputs_folder.write(f"{name}.json", [_MANIFEST.dump_json({"files": stored})])
     return [path for output in listings.values() for path in output.left_out]
+
+
+class _FileCopy(NamedTuple):
+    """Copy the file ``source`` of the job's folder to ``target`` in an output."""
+
+    source: str
+    target: str
+    info: os.stat_result
+
+
+def _plan_batches(output: OutputListing, top: str) -> Iterator[Sequence[_FileCopy]]:
+    """Yield each large file alone, and small files with the same source and target folders."""
+    small_by_folders = defaultdict[tuple[str, str], list[_FileCopy]](list)
+    for path, (source, info) in output.files.items():
+        # If the output is a single file, nothing follows its path, so we use its name.
+        copy = _FileCopy(source, path[len(top) + 1 :] or os.path.basename(path), info)
+        if info.st_size > SMALL_BYTES:
+            yield [copy]
+        else:
+            small_by_folders[os.path.dirname(source), os.path.dirname(copy.target)].append(copy)
+    for copies in small_by_folders.values():
+        yield from batched(copies, BATCH_FILES, strict=False)
+
+
+def _copy_batch(
+    home: LocalFolder,
+    output: LocalFolder | RemoteFolder,
+    tick: TickCallback,
+    copies: Sequence[_FileCopy],
+) -> list[OutputFile]:
+    first = copies[0]
+    target, base = locate_file(output, first.target)
+    if first.info.st_size > SMALL_BYTES:
+        chunks = read_unchanged(home, first.source, first.info, tick)
+        return [OutputFile(first.target, *target.write(base, chunks))]
+    with locate_file(home, first.source)[0].held() as source:
+        data_by_path = {
+            copy.target: b"".join(
+                read_unchanged(source, os.path.basename(copy.source), copy.info, tick)
+            )
+            for copy in copies
+        }
+    target.write_many({os.path.basename(path): data for path, data in data_by_path.items()})
+    return [
+        OutputFile(path, len(data), xxhash.xxh3_64_hexdigest(data))
+        for path, data in data_by_path.items()
+    ]
 
 
 def list_outputs(spec: GroupSpec, home: Path) -> dict[str, OutputListing]:

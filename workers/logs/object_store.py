@@ -13,14 +13,13 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from workers.logs.parts import PART_BYTES, RECORD, SUFFIX, gap_mark
+from workers.logs.parts import DROPPED, PART_BYTES, RECORD, SUFFIX, gap_mark
 from workers.storage.folders import open_folder
 
 SMALL_PART_BYTES = 512 << 10  # a part with its times ends after the write that reaches this size
 FIRST_PART_NUMBER = 999_999
 KEPT_PARTS = 2 * PART_BYTES // SMALL_PART_BYTES  # as much as on a disk
 WAITING_PARTS = 64  # in memory; then we skip output
-DROPPED = b"[keepstep: older output was dropped here]\n"
 
 
 @dataclass
@@ -84,11 +83,12 @@ class RemoteLogParts:
             folder.write(f"{name}.{part.number}{SUFFIX}", [times])
             folder.write(f"{name}.{part.number}", [data])
             # We keep KEPT_PARTS parts, so each new one pushes out the oldest, with a higher number.
+            # The very first one stays, and a note replaces the second.
             is_new_part = part.stored_bytes < 0  # it is -1 before the first upload
             expired_number = part.number + KEPT_PARTS
-            if is_new_part and expired_number <= FIRST_PART_NUMBER:
+            if is_new_part and expired_number < FIRST_PART_NUMBER:
                 folder.remove(f"{name}.{expired_number}{SUFFIX}")
-                if expired_number == FIRST_PART_NUMBER:  # leave a note at the start of the log
+                if expired_number == FIRST_PART_NUMBER - 1:
                     folder.write(f"{name}.{expired_number}", [DROPPED])
                 else:
                     folder.remove(f"{name}.{expired_number}")

@@ -1,7 +1,8 @@
-"""A rank's log on a disk: raw bytes in at most two parts, each with a file of times beside it.
+"""A rank's log on a disk: raw bytes in two parts and a head, each with a file of times beside it.
 
 - A full part replaces the older one, ``<name>.1``, and a new one begins. Its first line says how
   many bytes were dropped before. If a new part cannot be created, the old ones stay unchanged.
+- The log's first lines stay as its head, ``<name>.2``, because scripts print their settings there.
 - A part is also full if the disk has less free space than the part takes.
 - A mark replaces bytes that storage did not accept, and gives their number.
 - Over all generations, a rank's logs take at most RANK_BYTES. We replace whole logs with a note,
@@ -24,7 +25,7 @@ from typing import IO
 
 import numpy as np
 
-from workers.storage.folders import LocalFolder
+from workers.storage.folders import LocalFolder, StorageFull
 
 SUFFIX = ".times"
 RECORD = struct.Struct("<qqq")  # offset in the part, number of bytes, Unix nanoseconds
@@ -61,6 +62,8 @@ def read_times(file: IO[bytes], offsets: Sequence[int]) -> list[int]:
 
 PART_BYTES = 64 << 20  # with its times
 MIN_PART_BYTES = 1 << 20  # per part, however small the disk is
+HEAD_BYTES = 512 << 10
+DROPPED = b"[keepstep: the middle of this log was dropped here]\n"
 
 
 def gap_mark(skipped: int) -> bytes:
@@ -153,11 +156,28 @@ class LogParts:
         size = self._folder.size(self._older_name) or 0
         if size < MIN_PART_BYTES:
             return False
-        self._folder.remove(self._older_name)
+        self._remove_older()
         self._dropped_bytes += size - self._older_mark_bytes
         self._older_mark_bytes = 0
         self._rotate()
         return True
+
+    def _remove_older(self) -> None:
+        """Remove the older part with its times. If it has the log's first lines, keep those."""
+        head = {}
+        for suffix in (SUFFIX, ""):  # so a reader never pairs a part with the times of another
+            if not self._dropped_bytes:
+                with (
+                    contextlib.suppress(OSError),
+                    self._folder.open(self._older_name + suffix) as file,
+                ):
+                    head[suffix] = file.read(HEAD_BYTES)
+            self._folder.remove(self._older_name + suffix)
+        if "" in head:
+            head[""] = (head[""].rpartition(b"\n")[0] or head[""]) + b"\n" + DROPPED
+        for suffix, data in head.items():
+            with contextlib.suppress(OSError, StorageFull):  # new output matters more
+                self._folder.write(f"{self._newest_name}.2{suffix}", [data])
 
     def _append(self, data: memoryview, at: int) -> int:
         """Write some of ``data`` to the newest part, and return how many bytes were written.
@@ -195,11 +215,9 @@ class LogParts:
             older_bytes = self._folder.size(self._older_name)
             if older_bytes is not None:
                 dropped += older_bytes - self._older_mark_bytes
-            mark = f"[keepstep: {dropped} bytes dropped here]\n".encode() if dropped else b""
+            mark = f"[keepstep: {dropped} bytes dropped so far]\n".encode() if dropped else b""
             mark_bytes = os.write(new_fd, mark)
-            # Remove the older times first, so that a reader never pairs a part with the times of
-            # another part.
-            self._folder.remove(self._older_name + SUFFIX)
+            self._remove_older()
             self._folder.rename(self._newest_name, self._older_name)
             with contextlib.suppress(FileNotFoundError):
                 self._folder.rename(self._newest_name + SUFFIX, self._older_name + SUFFIX)
@@ -257,8 +275,9 @@ def remove_old_logs(home: Path, ranks: Sequence[int], generation: int) -> None:
         # is large enough for the two newest earlier logs, so those always stay.
         remaining_bytes = RANK_BYTES - 2 * PART_BYTES
         log = f"rank-{rank}.log"
-        # Beside a log lie its times, and its older part ".1" with that part's times.
-        companion_files = [log + suffix for suffix in (SUFFIX, f".1{SUFFIX}", ".1")]
+        # Beside a log lie its times, and its older part and its head with theirs.
+        suffixes = (SUFFIX, f".1{SUFFIX}", ".1", f".2{SUFFIX}", ".2")
+        companion_files = [log + suffix for suffix in suffixes]
         for _, folder in earlier:
             size = sum(folder.size(name) or 0 for name in (log, *companion_files))
             remaining_bytes -= size

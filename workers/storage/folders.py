@@ -10,6 +10,7 @@ Local and network folders use plain system calls, everything else uses fsspec.
 """
 
 import contextlib
+import ctypes
 import errno
 import glob
 import os
@@ -17,7 +18,7 @@ import re
 import shutil
 import stat
 import uuid
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from io import FileIO
 from pathlib import Path
@@ -30,7 +31,7 @@ from keepstep.system.nfs import revalidate_entry
 from workers.storage.confinement import Untrusted as Untrusted
 from workers.storage.confinement import enter_folder, find_root, open_plain_file
 from workers.storage.uploads import upload_file
-from workers.system.descriptors import descriptor_path, remove_contents, remove_entry
+from workers.system.descriptors import closing_fd, descriptor_path, remove_contents, remove_entry
 from workers.system.disks import describe_full_disks
 from workers.system.memory_budget import MemoryBudget
 from workers.system.private_files import make_storage_folder
@@ -119,6 +120,7 @@ class LocalFolder:
         self._root = root or path
         # Without a root, the path is in no job's folder. Operators may mount what they like there.
         self._cross_mounts = cross_mounts or root is None
+        self._held_handle: int | None = None
         self.url = str(path)
 
     def child(self, name: str) -> LocalFolder:
@@ -140,7 +142,17 @@ class LocalFolder:
 
         Inside it, this thread has only the job's rights.
         """
+        if self._held_handle is not None:
+            return contextlib.nullcontext(self._held_handle)
         return enter_folder(self._root, self._path, cross_mounts=self._cross_mounts)
+
+    @contextlib.contextmanager
+    def held(self) -> Iterator[LocalFolder]:
+        """Yield this folder, entered once for many calls of this thread."""
+        with self.entered() as handle:
+            folder = LocalFolder(self._path, self._root, cross_mounts=self._cross_mounts)
+            folder._held_handle = handle
+            yield folder
 
     def _check_name(self, name: str) -> str:
         if "/" in name or "\0" in name or name in ("", ".", ".."):
@@ -308,6 +320,30 @@ class LocalFolder:
                 sync_folder(descriptor_path(parent))
         return size, digest.hexdigest()
 
+    def write_many(self, data_by_name: Mapping[str, bytes]) -> None:
+        """Create small files. They are durable only after ``sync``, and may be partial until then.
+
+        Raises StorageFull, OSError.
+        """
+        try:
+            self.make()
+            with self.entered() as folder:
+                for name, data in data_by_name.items():
+                    with FileIO(_create_exclusively(self._check_name(name), folder), "wb") as file:
+                        _write_all(file, data)
+        except OSError as error:
+            if why_full := _explain_full_disk(self._path, error):
+                raise StorageFull(
+                    f"DISK_FULL: cannot write into {self._path}; {why_full}"
+                ) from error
+            raise
+
+    def sync(self) -> None:
+        """Flush the folder's whole file system, which is much faster than each of many files."""
+        with self.entered() as handle, closing_fd(os.open(".", os.O_RDONLY, dir_fd=handle)) as fd:
+            if ctypes.CDLL(None, use_errno=True).syncfs(fd):
+                raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()), self.url)
+
     def read(self, name: str) -> Iterator[bytes]:
         """Yield the file in chunks. Raises Untrusted, OSError."""
         with self.open(name) as file:
@@ -439,6 +475,14 @@ class RemoteFolder:
             self.make()
         upload_file(self._fs, self._key(name), hash_chunks())
         return size, digest.hexdigest()
+
+    def write_many(self, data_by_name: Mapping[str, bytes]) -> None:
+        """Write small files, with many requests at a time where the driver can."""
+        self.make()
+        self._fs.pipe({self._key(name): data for name, data in data_by_name.items()})
+
+    def sync(self) -> None:
+        """Do nothing, because each write is durable."""
 
     def open(self, name: str) -> BinaryIO:
         self._fs.invalidate_cache()

@@ -149,7 +149,7 @@ def test_an_abandoned_write_leaves_the_object_as_it_was(s3_url: str, size: int) 
 
 
 @pytest.mark.exhaustive
-def test_a_log_is_followed_across_parts_and_keeps_its_end(s3_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_log_is_followed_across_parts_and_keeps_its_start_and_end(s3_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(object_store, "SMALL_PART_BYTES", 60)
     monkeypatch.setattr(object_store, "KEPT_PARTS", 2)
     log, position, followed = object_store.RemoteLogParts(s3_url, Path("logs/a1/g0/rank-0.log")), None, b""
@@ -160,7 +160,7 @@ def test_a_log_is_followed_across_parts_and_keeps_its_end(s3_url: str, monkeypat
         position, followed = chunk.position(len(chunk.data)), followed + chunk.data
         assert logs.read_line_times(parts, [logs.log_size(parts)]) == [number + 1]
     assert followed == b"".join(b"line %d\n" % number for number in range(8))
-    assert logs.read_log(parts, None, 1000).data == object_store.DROPPED + followed[-4 * 7 :]
+    assert logs.read_log(parts, None, 1000).data == b"line 0\nline 1\n" + object_store.DROPPED + followed[-4 * 7 :]
 
 
 @pytest.mark.exhaustive

@@ -135,8 +135,20 @@ def test_the_newest_part_starts_with_a_note_about_dropped_output(
         pump.drain(0)
         assert pump.settle(20)
     os.close(fd)
-    assert parts(path) == (b"[keepstep: 80 bytes dropped here]\n" + b"c" * 80, b"b" * 80)
+    assert parts(path) == (b"[keepstep: 80 bytes dropped so far]\n" + b"c" * 80, b"b" * 80)
     assert problems == []
+
+
+def test_a_long_log_keeps_its_first_whole_lines(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(log_parts, "PART_BYTES", 100)
+    monkeypatch.setattr(log_parts, "HEAD_BYTES", len(b"line 0\nline 1\nli"))
+    log = log_parts.LogParts(tmp_path / "rank-0.log")
+
+    for number in range(50):
+        log.write(b"line %d\n" % number, 0, at=1)
+    log.close()
+
+    assert (tmp_path / "rank-0.log.2").read_bytes() == b"line 0\nline 1\n" + log_parts.DROPPED
 
 
 FULL = (log_parts.PART_BYTES, log_parts.PART_BYTES)
@@ -326,7 +338,7 @@ def test_on_a_small_disk_the_oldest_output_makes_room_for_the_newest(small_disk:
     kept = path.with_name("rank-0.log.1").read_bytes() + path.read_bytes()
     assert kept.endswith(numbered_line(3_999_999))
     assert len(kept) > 2_000_000
-    dropped = [int(n) for n in re.findall(rb"^\[keepstep: (\d+) bytes dropped here\]$", kept, re.M)]
+    dropped = [int(n) for n in re.findall(rb"^\[keepstep: (\d+) bytes dropped so far\]$", kept, re.M)]
     assert 0 < max(dropped) < 40_000_000
 
 
