@@ -23,7 +23,7 @@ from starlette.datastructures import Headers
 from starlette.requests import Request
 from starlette.types import Scope
 
-from orchestrator.accounts.model import AuditRecord
+from orchestrator.accounts.model import FIRST_ADMIN, AuditRecord
 from orchestrator.accounts.principal import Principal, first_admin
 from orchestrator.accounts.service.users import SECRET
 from orchestrator.bootstrap import ControlPlane
@@ -163,7 +163,7 @@ class CredentialVerifier:
     async def verify_token(self, request: Request, given: bytes) -> Principal | None:
         """Return the user of a token; None if it is invalid. Raises Unavailable."""
         if hmac.compare_digest(_digest(given), self._own_token_digest):
-            return first_admin(client_address(request))
+            return _admin_at(request)
         secret = given.decode("latin-1")
         if not SECRET.fullmatch(secret):  # it cannot be a user's token, so spare the database
             return None
@@ -176,7 +176,7 @@ class CredentialVerifier:
         """
         token_id = ticket_token_id(ticket_id)
         if not token_id:  # the server's own token has started it
-            return first_admin(client_address(request))
+            return _admin_at(request)
         return await run_in_threadpool(self.users.by_token_id, token_id)
 
     async def verify_session(self, request: Request) -> Principal | None:
@@ -251,3 +251,8 @@ def client_address(request: Request) -> str:
 def _digest(token: bytes) -> bytes:
     """Hash the token, because comparing in constant time needs equal lengths."""
     return hashlib.sha256(token).digest()
+
+
+def _admin_at(request: Request) -> Principal:
+    """Several people may share the server's own token, so histories name their address too."""
+    return first_admin(f"{FIRST_ADMIN} from {client_address(request)}")

@@ -33,6 +33,7 @@ TABLE: dict[str, tuple[Permission, str]] = {
     "POST /jobs/{ref}/drills": (RUN, "JobDrill"),
     "POST /jobs/{ref}/drill": (RUN, "JobDrill"),
     "POST /jobs/{ref}/checkpoints": (RUN, "CheckpointSave"),
+    "POST /jobs/{ref}/save": (RUN, "CheckpointSave"),
     "POST /jobs/{ref}/checkpoints/{step}/verify": (RUN, "CheckpointVerify"),
     "POST /jobs/{ref}/checkpoints/{step}/pin": (RUN, "CheckpointPin"),
     "POST /jobs/{ref}/checkpoints/{step}/unpin": (RUN, "CheckpointUnpin"),

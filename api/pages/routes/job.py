@@ -100,6 +100,7 @@ def _render_tab(
         incident_count=len(incidents),
         last_incident=next(iter(serialize_incidents(use_cases, job.id, incidents[-1:])), None),
         newest_checkpoint=next(intact, None),
+        newest_retry=use_cases.queries.find_newest_retry(job.id) if job.state.final else None,
         **values,
     )
 
@@ -223,6 +224,14 @@ def checkpoints_page(
     page, following = use_cases.queries.checkpoints(job.id, LIST_ROWS, cursor)
     rows = [serialize_checkpoint(checkpoint) for checkpoint in page]
     return _render_tab(request, use_cases, job, "checkpoints", rows=rows, following=following)
+
+
+@router.post("/save")
+@threads.in_own_lane
+def save_checkpoint(use_cases: InjectedUseCases, ref: JobRefParam) -> Response:
+    return redirect(
+        f"/jobs/{use_cases.inspection.request_checkpoint(ref).job_id}/checkpoints?asked=1"
+    )
 
 
 @router.get("/files")

@@ -124,12 +124,15 @@ def usage_page(
     today = datetime.fromtimestamp(use_cases.clock.now(), UTC).date()
     last = last or today
     first = first or date.fromordinal(max(1, last.toordinal() - 29))
+    range_problem = None
     if not 0 <= (last - first).days < MAX_DAYS:
-        message = (
+        range_problem = (
             f"must be the first day or up to {MAX_DAYS - 1:,} days after it; "
             "for longer periods, use `keepstep usage`"
         )
-        raise validation_error([FieldProblem(field="last", message=message)])
+        if csv:
+            raise validation_error([FieldProblem(field="last", message=range_problem)])
+        first = last
     since = datetime.combine(first, time(), UTC).timestamp()
     until = datetime.combine(last, time(), UTC).timestamp() + DAY
     if csv:
@@ -147,6 +150,8 @@ def usage_page(
     return render_page(
         request,
         "usage.html",
+        422 if range_problem else 200,
+        range_problem=range_problem,
         usage=performance,
         link=link,
         first=first,

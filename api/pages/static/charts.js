@@ -43,6 +43,7 @@ customElements.define("live-chart", class extends HTMLElement {
     if (matchMedia("(pointer: coarse)").matches) layout.dragmode = false; // a finger scrolls the page
     const isNew = !this.plot;
     this.plot ??= this.appendChild(document.createElement("div"));
+    this.plot.style.height = `${layout.height}px`; // after a resize, Plotly takes its element's height
     this.awaitsData = false;
     this.timer = clearInterval(this.timer);
     Plotly.react(this.plot, data, layout, CONFIG);

@@ -41,6 +41,8 @@ function printer() {
 
 // Replaces the lines with the end of the log. With `follow`, new lines keep coming.
 function openStream(follow) {
+  const url = new URL(`?${query("rank", "generation")}`, form.action);
+  if (url.pathname === location.pathname) history.replaceState(null, "", url);
   const tail = form.rank.value ? MAX_LINES : Math.ceil(MAX_LINES / form.dataset.ranks);
   const stream = new EventSource(`${form.dataset.source}?follow=${follow}&tail=${tail}&${query("rank", "generation")}`), output = printer();
   stop = () => {
@@ -54,12 +56,10 @@ function openStream(follow) {
 
 function load() {
   setFollowing(false, "Loading…");
-  const url = new URL(`?${query("rank", "generation")}`, form.action);
-  if (url.pathname === location.pathname) history.replaceState(null, "", url);
   const stream = openStream(false);
   stream.addEventListener("end", () => {
     stop();
-    status.textContent = lines.childNodes.length ? "The newest lines. Download the log to read or search all of it." : "No output.";
+    status.textContent = lines.childNodes.length ? `The last lines${button ? ", not live" : ""}. Download the log to read or search all of it.` : "No output.";
   });
   stream.addEventListener("error", () => setFollowing(false, "The server did not send the log. Check the rank, and try again."));
 }
@@ -79,11 +79,12 @@ function follow() {
 
 form.addEventListener("submit", (event) => {
   event.preventDefault();
-  load();
+  following ? follow() : load();
 });
 form.rank.addEventListener("change", () => form.reportValidity() && (following ? follow() : load()));
 download.addEventListener("click", () => (download.search = query("rank", "generation")));
 document.addEventListener("visibilitychange", () => following && follow());
 button?.addEventListener("click", () => (following ? setFollowing(false, "Paused.") : form.reportValidity() && follow()));
 button?.removeAttribute("hidden");
-load();
+if (button && !form.generation.value) follow();
+else load();

@@ -58,6 +58,10 @@ function inUse(part) {
 function show(page) {
   const focused = document.activeElement;
   document.title = page.title;
+  // Such an element marks content that is too costly for each poll.
+  for (const mark of document.querySelectorAll("[data-reloads-on]")) {
+    if (mark.dataset.reloadsOn !== page.getElementById(mark.id)?.dataset.reloadsOn) location.reload();
+  }
   for (const part of document.querySelectorAll("[data-live]")) {
     const wanted = page.getElementById(part.id);
     if (wanted && !inUse(part)) patch(part, wanted);
@@ -129,6 +133,29 @@ document.addEventListener("click", (event) => {
   event.preventDefault();
   link.closest("dialog")?.close();
   if (link.matches("[data-dialog]")) openDialog(link);
+});
+
+// The submit form holds typed text, so it is sent only to a server that still knows the reader.
+
+const draft = document.querySelector("form.submit");
+let isDraftCleared = false;
+if (draft) history.replaceState(null, "", location.href); // or Back would send the form again
+
+draft?.addEventListener("submit", async (event) => {
+  if (isDraftCleared) return;
+  event.preventDefault();
+  event.stopPropagation();
+  const answer = await get(draft.action).catch(() => null);
+  const csrf = answer && !answer.redirected && parse(await answer.text()).querySelector("[name=csrf]")?.value;
+  if (!csrf) {
+    const login = Object.assign(document.createElement("a"), { href: draft.action, target: "_blank", textContent: "Sign in in a new tab" });
+    away.replaceChildren(...(answer?.redirected ? ["Your login has ended. ", login, ", and send this form again."] : ["No answer from the server. Try again."]));
+    return;
+  }
+  draft.csrf.value = csrf;
+  isDraftCleared = true;
+  draft.requestSubmit(event.submitter);
+  isDraftCleared = false;
 });
 
 // A double click sends a form only once.

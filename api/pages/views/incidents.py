@@ -51,6 +51,12 @@ CLASSES = {
     FailureClass.INTERNAL: ("KeepStep", "Report this bug with the traceback below."),
     FailureClass.UNKNOWN: ("Unknown", "Read the log from just before the failure."),
 }
+VERDICTS = {
+    "exact": "The resume matched, bit for bit",
+    "close": "The resume matched within rounding",
+    "differs": "The resume did not match",
+    "unverified": "KeepStep could not check the resume",
+}
 PHASES = {
     "detect": "Notice the failure",
     "stop": "Stop all ranks",

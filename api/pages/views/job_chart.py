@@ -206,15 +206,17 @@ def build_comparison_chart(
     """
     drawn = [(job, curve.points) for job, curve in curves if curve.points]
     name_counts = Counter(job.name for job, _ in drawn)
+    longest_s = max((points[-1].at - points[0].at for _, points in drawn), default=0)
+    unit, symbol, unit_s = ("hours", "h", HOUR) if longest_s > HOUR / 2 else ("minutes", "min", 60)
     traces = []
     for number, (job, points) in enumerate(drawn):
         start = min(job.started_at or points[0].at, points[0].at)  # a node's clock may be behind
-        xs = [round((point.at - start) / HOUR, 6) if by_time else point.step for point in points]
+        xs = [round((point.at - start) / unit_s, 6) if by_time else point.step for point in points]
         name = job.name if name_counts[job.name] == 1 else f"{job.name} ({job.id})"
         band, line = draw_curve(name, xs, points, number)
         traces += [band, line] if len(drawn) <= MAX_BANDS else [line]
     scale = charts.choose_scale([value for trace in traces for value in trace["y"]])
-    title = f"{metric} by {'hours since the start' if by_time else 'step'}"
+    title = f"{metric} by {f'{unit} since the start' if by_time else 'step'}"
     panel = charts.ChartPanel(title, traces, 380, scale | {"fixedrange": False})
-    x_axis = {"ticksuffix": " h"} if by_time else {"tickformat": ",~f"}
+    x_axis = {"ticksuffix": f" {symbol}"} if by_time else {"tickformat": ",~f"}
     return charts.stack_panels([panel], x_axis, showlegend=True) if drawn else None

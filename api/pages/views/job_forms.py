@@ -36,6 +36,8 @@ ORDER = (JobVerb.SUSPEND, JobVerb.RESUME, JobVerb.RETRY, JobVerb.CANCEL, JobVerb
 def list_job_actions(job: Job) -> list[str]:
     """Return the actions that would change the job now."""
     actions = [str(verb) for verb in ORDER if find_verb_effect(verb, job) is VerbEffect.DOES]
+    if job.state is JobState.SUSPENDED and JobVerb.SUSPEND in actions:  # KeepStep has suspended it
+        actions.remove(JobVerb.SUSPEND)
     if job.state is JobState.RUNNING and job.stop is None:
         return ["drill", *actions]
     return actions

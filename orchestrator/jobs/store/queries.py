@@ -219,6 +219,12 @@ class JobQueries:
             )
         }
 
+    def find_newest_retry(self, job_id: str) -> str | None:
+        """Return the id of the newest job that retries this one."""
+        retries = select(JOBS.c.id).where(JOBS.c.parent == job_id, *self._visible)
+        rows = self._rows(retries.order_by(JOBS.c.created_at.desc()).limit(1))
+        return next((str(row.id) for row in rows), None)
+
     def list_ended(self, since: float) -> tuple[list[Job], dict[JobState, int]]:
         """Return the jobs that have ended after a Unix time, and their number in each state.
 

@@ -11,10 +11,11 @@ from orchestrator.costs.rules.prices import Price
 from orchestrator.jobs.model.entities import Job
 from orchestrator.nodes.rules.plan import NodePlanInput, plan_nodes
 from tests.api.conftest import TOKEN, Running
+from tests.api.pages import histories
 from tests.api.pages.histories import LENGTH_S, STEPS, store_trained_job
 from tests.api.pages.page_text import page_text, read_figure, read_traces
 from tests.api.server_state import set_prices
-from tests.browser import browser
+from tests.browser import NARROW, WIDE, browser
 from tests.orchestrator import make
 from workers.contract.health import GpuUsage, Usage
 
@@ -30,7 +31,9 @@ def _wait_for_slow_curves(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture
 def job(server: Running) -> Job:
     """Has two incidents, a metric with a hostile name, and two GPUs."""
-    job, nodes, now = store_trained_job(server, ranks=2, text=HOSTILE), server.control.store.nodes, server.control.clock.now()
+    spec = make.spec(name=HOSTILE, command=[HOSTILE], labels={"team": HOSTILE}, resources={"nodes": 4, "gpus_per_node": 2})
+    job = store_trained_job(server, ranks=2, text=HOSTILE, spec=spec)
+    nodes, now = server.control.store.nodes, server.control.clock.now()
     nodes.save(plan_nodes(NodePlanInput({}, [make.node("a", gpus=2)]), now), None)
     gpus = (GpuUsage(0, None, 90, 50, 61, job_id=job.id), GpuUsage(1, None, 30, 50, 82, job_id=job.id))
     nodes.save_usage({"a": Usage(gpus=gpus)}, server.control.lease.require(), now)
@@ -112,3 +115,36 @@ def test_hostile_names_stay_text_in_charts(tab: Page, job: Job) -> None:
     expect(chart.get_by_text(HOSTILE)).to_be_visible()
     chart.hover()
     expect(chart.get_by_text(HOSTILE)).to_have_count(2)
+
+
+@pytest.mark.exhaustive
+def test_the_gpu_chart_follows_the_readers_choice(tab: Page) -> None:
+    heat_map = f"{PLOT_ELEMENT}.data.find(trace => trace.type === 'heatmap')"
+    expect(tab.locator(".heatmaplayer image")).to_be_visible()
+    assert tab.evaluate(f"{heat_map}.z") == [[90], [30]]
+
+    tab.get_by_label("GPUs").select_option("temperature")
+
+    expect(tab.locator("#legend")).to_contain_text("95 °C")
+    tab.wait_for_function(f"() => {heat_map}.z.join() === '61,82'")
+
+
+@pytest.mark.exhaustive
+def test_the_chart_stays_inside_its_place_through_resizes(tab: Page) -> None:
+    def resize(width: int) -> None:
+        tab.set_viewport_size({"width": width, "height": 900})
+        tab.wait_for_function(f"() => Math.abs({PLOT_ELEMENT}._fullLayout.width - {PLOT_ELEMENT}.clientWidth) < 2")
+
+    resize(NARROW)
+    tab.get_by_label("Metric").select_option(HOSTILE)
+    expect(tab.locator("live-chart").get_by_text(HOSTILE)).to_be_visible()
+    resize(WIDE)
+
+    assert tab.locator(".main-svg").first.bounding_box()["height"] <= tab.locator("live-chart").bounding_box()["height"]
+
+
+def test_short_jobs_are_compared_in_minutes(server: Running, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(histories, "LENGTH_S", 8 * 60)
+    job = store_trained_job(server, attempts=1, ranks=2)
+
+    assert read_traces(server, f"/curves?job={job.id}&x=time")[job.name]["x"][-1] == pytest.approx(8)

@@ -71,7 +71,7 @@ def test_a_huge_job_has_small_pages_that_lead_to_every_incident(server: Running)
     seen, queries = [], [""]
     while queries:
         markup = server.http.get(f"{path}/incidents{queries[0]}").text
-        seen += map(int, re.findall(r"/incidents/(\d+)/", markup))
+        seen += map(int, re.findall(r"/incidents/(\d+)/", markup.partition("<table")[2]))
         queries = re.findall(r"\?cursor=\d+", markup)
     assert seen == list(range(300, 0, -1))
 

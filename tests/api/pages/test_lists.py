@@ -102,7 +102,7 @@ def test_each_action_needs_a_reason_and_is_recorded(server: Running, visitor: Vi
         done = visitor.submit(f"/nodes/node0/{action}", reason=f"time to {action}")
         assert f"time to {action}" in visible_text(visitor.get(done.headers["location"]))
     history = server.control.services.nodes.history("node0", 99)
-    assert [event.reason for event in history if event.actor == "127.0.0.1"] == [*events.values()]
+    assert [event.reason for event in history if event.actor == "admin from 127.0.0.1"] == [*events.values()]
 
 
 def test_the_breaker_is_reset_from_its_alarm(server: Running, visitor: Visitor) -> None:

@@ -26,7 +26,7 @@ def test_a_followed_log_grows_until_its_job_ends(server: Running) -> None:
     with browser(server.address, TOKEN) as page:
         page.goto(f"/jobs/{logs.id}/logs")
         log = page.get_by_role("log")
-        page.get_by_role("button", name="Follow").click()
+        expect(page.get_by_role("button", name="Follow", pressed=True)).to_be_visible()
         logs.write(step_lines(5000) + f"{HOSTILE}\n10%\r20".encode())
         expect(log).to_contain_text("10%")
         logs.write(b"%\rdone\n")

@@ -8,12 +8,14 @@ from pathlib import Path
 
 import httpx
 import pytest
+from playwright.sync_api import expect
 
 from api.security.single_sign_on import OidcProvider
 from orchestrator.settings import load_server_settings
 from tests.api.conftest import NoCluster, serving
 from tests.api.identity_provider import identity_provider
 from tests.api.security.conftest import Team
+from tests.browser import browser as real_browser
 
 
 @pytest.fixture(scope="module")
@@ -100,3 +102,14 @@ def test_abandoned_sign_ins_cannot_take_all_file_descriptors(tmp_path: Path, upg
                 stack.enter_context(silent.accept()[0])
         for path in ("/login/sso", "/login/sso/callback"):
             assert "many sign-ins are waiting" in server.http.get(path).text
+
+
+@pytest.mark.exhaustive
+def test_a_user_signs_in_with_a_real_browser(team: Team) -> None:
+    with real_browser(team.server.address) as page:
+        page.goto("/projects")
+        page.get_by_role("link", name="Use single sign-on").click()
+        page.locator("button[value=ann]").click()
+
+        expect(page).to_have_url("/projects")
+        expect(page.get_by_role("button", name="Sign out")).to_contain_text("ann@example.com")

@@ -18,7 +18,11 @@ def test_the_guides_requests_give_a_model_for_from_pretrained(server: Server, tm
     job.wait_step(3, 180)
     asked_after = job.get()["step"]
     requests = next(block for block in GUIDE.read_text().split("```")[1::2] if "curl" in block)
-    variables = {"PATH": "/usr/bin:/bin", "SERVER": str(server.http.base_url).partition("/api/")[0].rstrip("/"), "TOKEN": (server.state_dir / "token").read_text().strip()}
+    variables = {
+        "PATH": "/usr/bin:/bin",
+        "SERVER": str(server.http.base_url).partition("/api/")[0].rstrip("/"),
+        "TOKEN": (server.state_dir / "token").read_text().strip(),
+    }
 
     subprocess.run(["bash", "-eo", "pipefail", "-c", requests.replace("JOB", job.id)], cwd=tmp_path, env=variables, check=True)
 

@@ -95,7 +95,6 @@ def test_open_pages_keep_updating_through_a_kill_and_a_server_restart(server: Se
         open_tab(log, "Incidents")
         expect(log.get_by_role("table", name="Incidents")).to_contain_text("state from memory")
         open_tab(log, "Log")
-        log.get_by_role("button", name="Follow").click()
         watch_new_steps(page, log, job)
         assert charted_steps(page)[0] <= first, "the curve still begins before the drill"
 

@@ -39,9 +39,9 @@ OBSERVED = ProtectionReport(
 )
 UNSEEN = ProtectionReport(
     ProtectionLevel.NONE,
-    "So far, KeepStep has seen no trainer that it knows, "
-    "no `run.restore` and no update of an optimizer",
-    f"If the script is still loading, wait for its first step. {ADD_RESUME}",
+    "KeepStep has seen no trainer that it knows, no `run.restore` and no update of an optimizer, "
+    "as is normal while a script loads",
+    ADD_RESUME,
 )
 
 

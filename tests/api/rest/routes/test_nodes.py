@@ -51,7 +51,7 @@ def test_a_job_waits_for_a_cordon_and_says_so(server: Running) -> None:
     assert (drain.status_code, drain.json()["status"], drain.json()["jobs"]) == (202, "draining", [job])
     history = [(event["reason"], event["message"]) for event in client.node("node0")["history"]]
     assert history == [("NodeCordoned", "new fan"), ("NodeUncordoned", "done"), ("NodeDraining", "old disk")]
-    assert {event["actor"] for event in client.node("node0")["history"]} == {"127.0.0.1"}
+    assert {event["actor"] for event in client.node("node0")["history"]} == {"admin from 127.0.0.1"}
 
 
 def test_the_command_resets_the_breaker(server: Running) -> None:
