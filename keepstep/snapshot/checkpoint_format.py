@@ -385,7 +385,7 @@ def plan_file(
 
 def find_shard_offsets(tree: SavedTree) -> dict[str, Sequence[int]]:
     """Return where each shard of a tree begins in its whole array, by the shard's path."""
-    offsets = {}
+    offsets: dict[str, Sequence[int]] = {}
     pending = [unflatten_tree(tree.skeleton, specs_from_json(tree.leaves))]
     while pending:
         node = pending.pop()

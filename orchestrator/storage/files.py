@@ -20,7 +20,7 @@ from keepstep.common.secret_files import is_secret_file
 from keepstep.common.validation import is_plain_path
 from keepstep.state.tree import StateError
 from orchestrator.errors import NotFoundError, RefusedError
-from orchestrator.storage.checkpoints import ArchiveStream
+from orchestrator.storage.tar_stream import ArchiveStream
 from workers.files import mirror, outputs
 from workers.files.tree import GIT_FOLDER, MAX_DEPTH, SCRIPT_TOPS, is_below, locate_file, walk_files
 from workers.storage.folders import LocalFolder, Untrusted, open_folder

@@ -67,7 +67,7 @@ def plan_safetensors(tree: Any, files: StoredFiles, name: str) -> ExportFile:
 
 def plan_pretrained(tree: dict[str, Any], files: StoredFiles, note: str | None) -> list[ExportFile]:
     """Plan a folder for ``from_pretrained``. ``note`` is from ``describe_pretrained_models``."""
-    description = json.loads(note) if note else {"prefix": "", "configs": {}}
+    description: Any = json.loads(note) if note else {"prefix": "", "configs": {}}
     if not note:
         warn("the checkpoint has no configuration of this model. Add your own config.json")
     prefix = description["prefix"]
@@ -83,7 +83,7 @@ def plan_pretrained(tree: dict[str, Any], files: StoredFiles, note: str | None) 
     shards = _split_into_shards(arrays)
     if len(shards) == 1:
         return [*planned, _plan_arrays("model.safetensors", arrays, metadata, files)]
-    weight_map = {}
+    weight_map: dict[str, str] = {}
     for number, shard in enumerate(shards, 1):
         shard_name = f"model-{number:05d}-of-{len(shards):05d}.safetensors"
         planned.append(_plan_arrays(shard_name, shard, metadata, files))
