@@ -73,11 +73,14 @@ class Lane:
             problem = str(error) or f"no answer within {limit_s:g} s"
             raise Unavailable(f"{self.component}: {problem}") from error
 
-    async def iterate[T](self, items: Generator[T]) -> AsyncGenerator[T]:
-        """Yield ``items``, each within ``ANSWER_S``. A slow consumer blocks no thread."""
+    async def iterate[T](
+        self, items: Generator[T], stall_s: float | None = None
+    ) -> AsyncGenerator[T]:
+        """Yield ``items``, each within ``stall_s`` or ``ANSWER_S``. Only that takes a thread."""
         exhausted = object()
+        take = partial(next, items, exhausted)
         try:
-            while (item := await self.run_with_timeout(next, items, exhausted)) is not exhausted:
+            while (item := await self.run_within(stall_s or ANSWER_S, take)) is not exhausted:
                 yield item  # type: ignore[misc]
         finally:
             _POOL.submit(_close, items)  # the generator's cleanup may hang too
@@ -154,11 +157,11 @@ TAR = "application/x-tar"
 
 
 def download_response(
-    name: str, size: int, chunks: Generator[bytes], media_type: str
+    name: str, size: int, chunks: Generator[bytes], media_type: str, stall_s: float | None = None
 ) -> GuardedStreamResponse:
     """Return a download of ``size`` bytes. Threads read the ``chunks``."""
     # Browsers read the exact name. curl reads only the one in plain ASCII (RFC 6266).
     plain = re.sub(r"[^\w .,=+@()-]", "_", name, flags=re.ASCII)
     disposition = f"attachment; filename=\"{plain}\"; filename*=UTF-8''{quote(name, safe='')}"
     headers = {"Content-Length": str(size), "Content-Disposition": disposition}
-    return GuardedStreamResponse(DOWNLOADS.iterate(chunks), 200, headers, media_type)
+    return GuardedStreamResponse(DOWNLOADS.iterate(chunks, stall_s), 200, headers, media_type)

@@ -148,24 +148,24 @@ def _prepare_interpreter() -> None:
     install_drill_handlers()  # for faults that a user injects on purpose
     set_library_ranks()  # the preloaded libraries were imported without a rank
     repeat_failures()  # warn in this rank's log about patches that failed in the launcher
-    if "triton" in sys.modules:
-        atexit.register(_mute_leak_report)
+    atexit.register(_release_triton_defaults)
     sitecustomize.install_hooks()
     # A trial is a short run in a study. Its seed also goes to TensorFlow, through Keras.
     if "KEEPSTEP_TRIAL" in os.environ:
         seed_libraries(json.loads(os.environ["KEEPSTEP_TRIAL"])["seed"])
 
 
-def _mute_leak_report() -> None:
-    """Keep triton from listing the launcher's frozen objects as leaks, after Python has ended.
+def _release_triton_defaults() -> None:
+    """Keep triton from listing the launcher's frozen objects as leaks at the exit.
 
-    Collecting them would cost each exit seconds. The list goes to C's ``stderr``, so we replace
-    only that stream. Python and C++ still write to the log.
+    It does so only if one of its instances is left, and collecting them would take seconds. The
+    only ones that a frozen object holds are default arguments of these methods.
     """
-    libc = ctypes.CDLL(None)
-    libc.fopen.restype = ctypes.c_void_p
-    if null_stream := libc.fopen(os.devnull.encode(), b"w"):
-        ctypes.c_void_p.in_dll(libc, "stderr").value = null_stream
+    gluon = getattr(sys.modules.get("triton._C.libtriton"), "gluon_ir", None)
+    builder = getattr(gluon, "GluonOpBuilder", None)
+    for name in dir(builder):
+        if name.startswith("create_async_tma_"):
+            delattr(builder, name)
 
 
 def _watch_imports(

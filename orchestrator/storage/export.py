@@ -10,6 +10,7 @@ import subprocess
 import sys
 from collections.abc import Generator
 from contextlib import AbstractContextManager, nullcontext, suppress
+from dataclasses import astuple
 from functools import cache, partial
 from io import RawIOBase
 from pathlib import Path
@@ -28,17 +29,19 @@ from keepstep.snapshot.checkpoints.local_reader import StoredFiles
 from keepstep.state.tree import StateError
 from orchestrator.storage.tar_stream import ArchiveStream, stream_tar
 from workers.checkpoint.catalog import open_checkpoint_file, open_contents, read_manifest
+from workers.storage.confinement import acting_as_job_users, find_job_user
 from workers.storage.folders import RemoteFolder, open_folder
+from workers.system.unix_users import FileUser
 
 CHUNK = 1 << 20
 
 
-def stream_export(url: str, options: ExportOptions) -> ArchiveStream:
-    """Start an export of the checkpoint at ``url``.
+def stream_export(job_id: str, url: str, options: ExportOptions) -> ArchiveStream:
+    """Start an export of a job's checkpoint, which is read with the rights of that job.
 
     Raises ValueError if that is not possible, and OSError. The chunks raise OSError at damage.
     """
-    output = _run_exporter(url, options)
+    output = _run_exporter(url, options, find_job_user(job_id))
     answer = json.loads(next(output) or b'{"failure": "the export was killed or has crashed"}')
     if "size" in answer:
         return ArchiveStream(answer["size"], output)
@@ -46,9 +49,12 @@ def stream_export(url: str, options: ExportOptions) -> ArchiveStream:
     raise ValueError(answer["refusal"]) if "refusal" in answer else OSError(answer["failure"])
 
 
-def _run_exporter(url: str, options: ExportOptions) -> Generator[bytes]:
+def _run_exporter(url: str, options: ExportOptions, user: FileUser | None) -> Generator[bytes]:
     """Yield the first line of the exporter's output, and then the rest in chunks."""
-    command = [sys.executable, "-P", "-m", __name__, json.dumps([url, vars(options)])]
+    # The server of a run of `keepstep launch` has the variables of the training's Python.
+    flags = "-EP" if sys.flags.ignore_environment else "-P"
+    order = json.dumps([url, vars(options), user and astuple(user)])
+    command = [sys.executable, flags, "-m", __name__, order]
     with subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE) as process:
         assert process.stdout is not None
         try:
@@ -81,12 +87,9 @@ def plan_archive(url: str, options: ExportOptions) -> ArchiveStream:
     return stream_tar(f"step-{manifest.step}", members, manifest.committed_at)
 
 
-def main() -> None:
-    with suppress(OSError):  # if memory runs out, the kernel must not choose the server
-        Path("/proc/self/oom_score_adj").write_text("1000")
-    url, options = json.loads(sys.argv[1])
+def _print_export(url: str, options: ExportOptions) -> None:
     try:
-        archive = plan_archive(url, ExportOptions(**options))
+        archive = plan_archive(url, options)
     except Exception as error:  # storage drivers raise anything
         print(json.dumps({"refusal" if isinstance(error, StateError) else "failure": str(error)}))
         return
@@ -95,6 +98,15 @@ def main() -> None:
         sys.stdout.buffer.writelines(archive.chunks)
     except (StateError, OSError) as error:
         sys.exit(f"cannot export {url}: {error}")
+
+
+def main() -> None:
+    with suppress(OSError):  # if memory runs out, the kernel must not choose the server
+        Path("/proc/self/oom_score_adj").write_text("1000")
+    url, options, ids = json.loads(sys.argv[1])
+    user = FileUser(ids[0], ids[1], tuple(ids[2])) if ids else None
+    with acting_as_job_users(lambda _: user):
+        _print_export(url, ExportOptions(**options))
 
 
 if __name__ == "__main__":

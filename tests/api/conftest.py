@@ -57,6 +57,9 @@ class NoCluster:
     def remove(self, job_id: str, attempt: int, fence: int) -> bool:
         raise Unavailable("ray: no response")
 
+    def request_checkpoint(self, job_id: str, attempt: int) -> int:
+        raise ValueError("there is no cluster")
+
     def stacks(self, job_id: str, attempt: int) -> dict[int, str]:
         raise ValueError("there is no cluster")
 

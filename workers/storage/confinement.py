@@ -49,6 +49,11 @@ def acting_as_job_users(lookup: UserLookup) -> Iterator[None]:
         _user_lookups.remove(lookup)
 
 
+def find_job_user(job_id: str) -> FileUser | None:
+    """Return whose rights this process takes in a job's folder, for a child process to use."""
+    return _user_lookups[-1](job_id) if _user_lookups else None
+
+
 def find_root(path: Path) -> Path | None:
     """Return the part of a path above a job's folder; None if it contains no job id."""
     for position, name in enumerate(path.parts):

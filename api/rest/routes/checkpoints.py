@@ -17,6 +17,7 @@ from keepstep import schemas
 from keepstep.snapshot.checkpoints.export_formats import ExportOptions
 from orchestrator.errors import Unavailable
 from orchestrator.use_cases import UseCases
+from workers.storage.folders import STALL_S
 
 router = APIRouter(
     prefix="/jobs/{ref}/checkpoints",
@@ -65,7 +66,7 @@ async def save_checkpoint(
 ) -> schemas.Checkpoint:
     """The job trains on. The answer comes once the checkpoint is stored, which may take minutes.
 
-    If you stop waiting, the job saves it all the same.
+    If you stop waiting, the job saves it all the same. If a save fails, you get 409.
     """
     wanted = await _REQUESTS.run(use_cases.inspection.request_checkpoint, ref)
     while not await request.is_disconnected():
@@ -167,4 +168,6 @@ async def export_checkpoint(
     job_id, number = await _EXPORTS.run(_resolve_job_and_step, use_cases, ref, step)
     options = ExportOptions(part, format, stage, rank)
     archive = await _EXPORTS.run(use_cases.checkpoints.export, job_id, number, options)
-    return download_response(f"{job_id}-export-{number}.tar", archive.size, archive.chunks, TAR)
+    # One array may need a read from the file of each rank, so a chunk can take long.
+    name = f"{job_id}-export-{number}.tar"
+    return download_response(name, archive.size, archive.chunks, TAR, STALL_S)

@@ -75,6 +75,12 @@ def plan_pretrained(tree: dict[str, Any], files: StoredFiles, note: str | None) 
         _warn_of_left_out([name for name in tree if not name.startswith(prefix)], "pretrained")
         tree = {name[len(prefix) :]: tree[name] for name in tree if name.startswith(prefix)}
     arrays, metadata = _split_tree(tree)
+    if adapted := next((name for name, _ in arrays if ".base_layer." in name), None):
+        raise StateError(
+            f"format: this model has adapters inside its layers, such as at {adapted}, so "
+            "from_pretrained would not find its weights. Use the format safetensors, and load "
+            "that file into the model with its adapters"
+        )
     planned = [
         plan_json(name, description["configs"][name])
         for name in ("config.json", "generation_config.json")

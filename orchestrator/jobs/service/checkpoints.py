@@ -25,6 +25,7 @@ from orchestrator.storage.export import stream_export
 from orchestrator.storage.tar_stream import ArchiveStream
 from workers.contract.messages import CheckpointCheck
 
+EVENTS_SEARCHED = 10
 _STATES_THAT_SAVE = (JobState.RUNNING, JobState.RECOVERING, JobState.CANCELLING)
 
 
@@ -155,20 +156,31 @@ class CheckpointService(ScopedService):
 
         Raises NotFoundError, RefusedError ``export_not_possible``, and OSError.
         """
+        checkpoint = self.checkpoint(ref, step)
         try:
-            return stream_export(self.checkpoint(ref, step).url, options)
+            return stream_export(checkpoint.job_id, checkpoint.url, options)
         except ValueError as error:
             raise RefusedError("export_not_possible", escape_text(str(error))) from error
 
     def find_requested(self, request: CheckpointRequest) -> TrackedCheckpoint | None:
         """Return the checkpoint that fulfills a request; None if it is still to come.
 
-        Raises NotFoundError, RefusedError ``job_not_running``.
+        Raises NotFoundError, RefusedError ``job_not_running``, ``checkpoint_not_possible``.
         """
         job = self._jobs.job(request.job_id)
         newest, _ = self._jobs.queries.checkpoints(job.id, 1, None)
-        if newest and newest[0].step >= request.step:
-            return newest[0]
+        for checkpoint in newest:
+            # After a rollback, an unusable checkpoint from before may have a later step.
+            is_usable = checkpoint.problem is None and not checkpoint.ruined
+            if checkpoint.step >= request.step and (
+                is_usable or checkpoint.committed_at > request.at
+            ):
+                return checkpoint
+        events, _ = self._jobs.queries.events(job.id, EVENTS_SEARCHED, None, newest_first=True)
+        for event in events:
+            if event.at > request.at and event.reason == EventReason.CHECKPOINT_FAILED:
+                text = f"{event.message.rstrip('.')}. The job keeps trying to save"
+                raise RefusedError("checkpoint_not_possible", text)
         if job.attempt != request.attempt or job.state not in _STATES_THAT_SAVE:
             raise RefusedError(
                 "job_not_running",

@@ -48,6 +48,7 @@ class CheckpointRequest(NamedTuple):
     job_id: str
     attempt: int
     step: int
+    at: float
 
 
 class LiveJobService(ScopedService):
@@ -87,7 +88,7 @@ class LiveJobService(ScopedService):
         text = f"{self.principal.who} asked for a checkpoint after step {step}"
         event = JobEvent(job.id, self._clock.now(), str(EventReason.REQUESTED), text)
         self._service.add_event(job, event)
-        return CheckpointRequest(job.id, job.attempt, step)
+        return CheckpointRequest(job.id, job.attempt, step, event.at)
 
     def open(
         self,

@@ -5,7 +5,7 @@ import shutil
 import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 import httpx
@@ -92,6 +92,20 @@ def test_a_hard_link_gives_no_rights(job: HostileJob) -> None:
     os.link(job.private / "work/token", job.folder / "work/token")  # without fs.protected_hardlinks, a job can do that itself
     answer = job.download("work/token")
     assert answer.status_code == 409
+    assert "Permission denied" in answer.text
+
+
+def test_an_export_has_only_the_jobs_rights(team: Team, job: HostileJob) -> None:
+    [foreign] = store_checkpoints(team.server, team.server.submit()["id"], [5], numbers=3)
+    planted = job.folder / "checkpoints" / Path(foreign.url).name
+    job.run(f"mkdir -p {planted}")
+    for file in Path(foreign.url).iterdir():
+        file.chmod(0o600)
+        os.link(file, planted / file.name)
+    team.server.control.store.relist(job.folder.name, [replace(foreign, job_id=job.folder.name, url=str(planted))], ())
+
+    answer = job.owner.get(f"/jobs/{job.folder.name}/checkpoints/5/export", params={"part": "w"})
+
     assert "Permission denied" in answer.text
 
 

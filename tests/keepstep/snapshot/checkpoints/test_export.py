@@ -245,3 +245,10 @@ def test_slabs_make_up_the_whole_array(shm: Path, tmp_path: Path, axis: int | No
 
     assert max(map(len, slabs)) == two_rows
     assert b"".join(slabs) == whole.tobytes()
+
+
+def test_a_model_with_injected_adapters_is_refused_for_from_pretrained(shm: Path, tmp_path: Path) -> None:
+    checkpoint = keepstep.load(store_models(shm, tmp_path, {"q_proj.base_layer.weight": np.ones(2)}))
+
+    with pytest.raises(StateError, match="adapters inside its layers"):
+        checkpoint.export(tmp_path / "model", format="pretrained")
