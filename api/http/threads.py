@@ -81,7 +81,7 @@ class Lane:
         take = partial(next, items, exhausted)
         try:
             while (item := await self.run_within(stall_s or ANSWER_S, take)) is not exhausted:
-                yield item  # type: ignore[misc]
+                yield item
         finally:
             _POOL.submit(_close, items)  # the generator's cleanup may hang too
 
