@@ -14,7 +14,7 @@ GUIDE = Path(__file__).parents[3] / "docs/how-to/get-results.md"
 def test_the_guides_requests_give_a_model_for_from_pretrained(server: Server, tmp_path: Path) -> None:
     from transformers import AutoModelForCausalLM
 
-    job = server.submit_script("sharded_llama.py", framework="pytorch", resources={"nodes": 2}, checkpoint={"every_seconds": 3000})
+    job = server.submit_script("sharded_llama", framework="pytorch", resources={"nodes": 2}, checkpoint={"every_seconds": 3000})
     job.wait_step(3, 180)
     asked_after = job.get()["step"]
     requests = next(block for block in GUIDE.read_text().split("```")[1::2] if "curl" in block)
