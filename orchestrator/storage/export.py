@@ -52,9 +52,9 @@ def stream_export(job_id: str, url: str, options: ExportOptions) -> ArchiveStrea
 def _run_exporter(url: str, options: ExportOptions, user: FileUser | None) -> Generator[bytes]:
     """Yield the first line of the exporter's output, and then the rest in chunks."""
     # The server of a run of `keepstep launch` has the variables of the training's Python.
-    flags = "-EP" if sys.flags.ignore_environment else "-P"
+    flags = ["-E"] if sys.flags.ignore_environment else []
     order = json.dumps([url, vars(options), user and astuple(user)])
-    command = [sys.executable, flags, "-m", __name__, order]
+    command = [sys.executable, *flags, "-P", "-m", __name__, order]
     with subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE) as process:
         assert process.stdout is not None
         try:

@@ -68,8 +68,6 @@ def plan_safetensors(tree: Any, files: StoredFiles, name: str) -> ExportFile:
 def plan_pretrained(tree: dict[str, Any], files: StoredFiles, note: str | None) -> list[ExportFile]:
     """Plan a folder for ``from_pretrained``. ``note`` is from ``describe_pretrained_models``."""
     description: Any = json.loads(note) if note else {"prefix": "", "configs": {}}
-    if not note:
-        warn("the checkpoint has no configuration of this model. Add your own config.json")
     prefix = description["prefix"]
     if prefix:
         _warn_of_left_out([name for name in tree if not name.startswith(prefix)], "pretrained")
@@ -81,6 +79,8 @@ def plan_pretrained(tree: dict[str, Any], files: StoredFiles, note: str | None) 
             "from_pretrained would not find its weights. Use the format safetensors, and load "
             "that file into the model with its adapters"
         )
+    if not note:
+        warn("the checkpoint has no configuration of this model. Add your own config.json")
     planned = [
         plan_json(name, description["configs"][name])
         for name in ("config.json", "generation_config.json")
