@@ -32,6 +32,7 @@ TABLE: dict[str, tuple[Permission, str]] = {
     "POST /jobs/{ref}/delete": (RUN, "JobDelete"),
     "POST /jobs/{ref}/drills": (RUN, "JobDrill"),
     "POST /jobs/{ref}/drill": (RUN, "JobDrill"),
+    "GET /jobs/{ref}/checkpoints": (VIEW, ""),  # this page is no confirmation of the next line
     "POST /jobs/{ref}/checkpoints": (RUN, "CheckpointSave"),
     "POST /jobs/{ref}/save": (RUN, "CheckpointSave"),
     "POST /jobs/{ref}/checkpoints/{step}/verify": (RUN, "CheckpointVerify"),

@@ -148,21 +148,21 @@ def _prepare_interpreter() -> None:
     install_drill_handlers()  # for faults that a user injects on purpose
     set_library_ranks()  # the preloaded libraries were imported without a rank
     repeat_failures()  # warn in this rank's log about patches that failed in the launcher
-    atexit.register(_release_triton_defaults)
+    if bindings := sys.modules.get("triton._C.libtriton"):
+        atexit.register(_release_triton_defaults, bindings)
     sitecustomize.install_hooks()
     # A trial is a short run in a study. Its seed also goes to TensorFlow, through Keras.
     if "KEEPSTEP_TRIAL" in os.environ:
         seed_libraries(json.loads(os.environ["KEEPSTEP_TRIAL"])["seed"])
 
 
-def _release_triton_defaults() -> None:
+def _release_triton_defaults(bindings: object) -> None:
     """Keep triton from listing the launcher's frozen objects as leaks at the exit.
 
     It does so only if one of its instances is left, and collecting them would take seconds. The
     only ones that a frozen object holds are default arguments of these methods.
     """
-    gluon = getattr(sys.modules.get("triton._C.libtriton"), "gluon_ir", None)
-    builder = getattr(gluon, "GluonOpBuilder", None)
+    builder = getattr(getattr(bindings, "gluon_ir", None), "GluonOpBuilder", None)
     for name in dir(builder):
         if name.startswith("create_async_tma_"):
             delattr(builder, name)
