@@ -49,6 +49,7 @@ def hash_weights(file: Path) -> str:
     return hashlib.sha256(b"".join(tensor.numpy().tobytes() for tensor in torch.load(file).values())).hexdigest()
 
 
+@pytest.mark.exhaustive
 def test_the_example_survives_a_gpu_fault_and_curl_downloads_its_model(server: Server, tmp_path: Path) -> None:
     folder = tmp_path / "examples/char_lm"
     copy_example(folder)
