@@ -32,7 +32,8 @@ TABLE: dict[str, tuple[Permission, str]] = {
     "POST /jobs/{ref}/delete": (RUN, "JobDelete"),
     "POST /jobs/{ref}/drills": (RUN, "JobDrill"),
     "POST /jobs/{ref}/drill": (RUN, "JobDrill"),
-    "GET /jobs/{ref}/checkpoints": (VIEW, ""),  # this page is no confirmation of the next line
+    # Without this entry, the tab would count as the POST's confirmation page, and need RUN.
+    "GET /jobs/{ref}/checkpoints": (VIEW, ""),
     "POST /jobs/{ref}/checkpoints": (RUN, "CheckpointSave"),
     "POST /jobs/{ref}/save": (RUN, "CheckpointSave"),
     "POST /jobs/{ref}/checkpoints/{step}/verify": (RUN, "CheckpointVerify"),
