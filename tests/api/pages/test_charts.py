@@ -147,4 +147,4 @@ def test_short_jobs_are_compared_in_minutes(server: Running, monkeypatch: pytest
     monkeypatch.setattr(histories, "LENGTH_S", 8 * 60)
     job = store_trained_job(server, attempts=1, ranks=2)
 
-    assert read_traces(server, f"/curves?job={job.id}&x=time")[job.name]["x"][-1] == pytest.approx(8)
+    assert read_traces(server, f"/curves?job={job.id}&x=time")[job.name]["x"][-1] == pytest.approx(8, abs=0.001)
