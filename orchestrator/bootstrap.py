@@ -43,6 +43,7 @@ from orchestrator.jobs.service.observer import ClusterObserver
 from orchestrator.jobs.service.references import DataReferences
 from orchestrator.jobs.service.secrets import JobSecrets
 from orchestrator.jobs.service.service import JobService
+from orchestrator.jobs.service.storage_use import StorageUseService
 from orchestrator.jobs.service.submission import SubmissionService
 from orchestrator.jobs.service.validation import InputChecks, SpecValidator
 from orchestrator.jobs.store.sql_store import SqlStore
@@ -130,6 +131,7 @@ def assemble_control_plane(
     stored_checkpoints = StoredCheckpoints(lambda: require_marker(store, storage))
     costs = costs or CostService(store, clock)
     inventory = InventoryUpdater(store, stored_checkpoints, folder_of)
+    storage_use = StorageUseService(store, clock, stored_checkpoints, folder_of)
     unix_users = ProjectUsers(store, layout, uids, isolate_admins, trust_submitters)
     references = DataReferences(store, layout)
     service = JobService(store, clock, wake, secrets, costs)
@@ -193,7 +195,10 @@ def assemble_control_plane(
         checkpoints=CheckpointService(
             service, references, store, clock, stored_checkpoints, inventory
         ),
-        deletion=DeletionService(service, references, store, clock, stored_checkpoints, folder_of),
+        deletion=DeletionService(
+            service, references, store, clock, stored_checkpoints, folder_of, inventory, storage_use
+        ),
+        storage_use=storage_use,
         drills=drills,
         inspection=LiveJobService(service, groups, clock),
         nodes=node_service,
@@ -340,7 +345,7 @@ def _assemble_for_ray(
 
 @contextmanager
 def run_control_loops(control: ControlPlane, keep_days: float | None) -> Iterator[None]:
-    """Run the threads for the control loops and retention until the context ends."""
+    """Run the threads for the control loops, retention and sizes until the context ends."""
     with ExitStack() as stack:
         retention = RetentionLoop(
             control.services.deletion,
@@ -350,6 +355,7 @@ def run_control_loops(control: ControlPlane, keep_days: float | None) -> Iterato
             keep_days,
         )
         stack.enter_context(retention.running(STOP_S))
+        stack.enter_context(control.services.storage_use.measuring(STOP_S))
         stack.callback(control.reconciler.stop, STOP_S)
         control.reconciler.start()
         yield

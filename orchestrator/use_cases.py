@@ -21,6 +21,7 @@ from orchestrator.jobs.service.checkpoints import CheckpointService
 from orchestrator.jobs.service.deletion import DeletionService
 from orchestrator.jobs.service.live_jobs import DrillService, LiveJobService
 from orchestrator.jobs.service.service import JobService
+from orchestrator.jobs.service.storage_use import StorageUseService
 from orchestrator.jobs.service.submission import SubmissionService
 from orchestrator.jobs.service.validation import SpecValidator
 from orchestrator.jobs.store.queries import JobQueries
@@ -78,6 +79,7 @@ class UseCases(ScopedService):
     planner: JobPlanner
     checkpoints: CheckpointService
     deletion: DeletionService
+    storage_use: StorageUseService
     drills: DrillService
     nodes: NodeService
     costs: CostService

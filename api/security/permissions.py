@@ -35,6 +35,8 @@ TABLE: dict[str, tuple[Permission, str]] = {
     # Without this entry, the tab would count as the POST's confirmation page, and need RUN.
     "GET /jobs/{ref}/checkpoints": (VIEW, ""),
     "POST /jobs/{ref}/checkpoints": (RUN, "CheckpointSave"),
+    "DELETE /jobs/{ref}/checkpoints": (RUN, "CheckpointDelete"),
+    "POST /jobs/{ref}/delete-checkpoints": (RUN, "CheckpointDelete"),
     "POST /jobs/{ref}/save": (RUN, "CheckpointSave"),
     "POST /jobs/{ref}/checkpoints/{step}/verify": (RUN, "CheckpointVerify"),
     "POST /jobs/{ref}/checkpoints/{step}/pin": (RUN, "CheckpointPin"),
@@ -68,6 +70,7 @@ TABLE: dict[str, tuple[Permission, str]] = {
     "GET /metrics": (MONITOR, ""),
     **{f"GET /{path}": (ADMINISTER, "") for path in ("users", "audit", "audit/export")},
     **{f"GET /{path}": (VIEW, "") for path in ("", "me", "tokens", "usage", "cluster", "status")},
+    "GET /storage": (VIEW, ""),
     "GET /curves": (VIEW, ""),
     **{
         f"GET /{name}{below}": (VIEW, "")

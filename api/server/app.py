@@ -26,6 +26,7 @@ from api.rest.routes import (
     monitoring,
     nodes,
     projects,
+    storage,
     targets,
     users,
 )
@@ -43,6 +44,7 @@ ROUTERS = (
     files.router,
     logs.router,
     costs.router,
+    storage.router,
     live_inspection.router,
     nodes.router,
     bundles.router,

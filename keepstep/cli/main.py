@@ -31,6 +31,7 @@ from keepstep.cli.commands import (
     nodes,
     projects,
     run,
+    storage,
     study,
     watch,
 )
@@ -221,7 +222,7 @@ job = typer.Typer(
 )
 JOB_COMMANDS: list[Callable[..., None]] = [
     jobs.plan,
-    jobs.delete,
+    storage.delete,
     files.checkpoints,
     metrics.metrics,
     files.files,

@@ -44,6 +44,7 @@ if TYPE_CHECKING:
         Plan,
         Rank,
         Stack,
+        StorageReport,
         UsageReport,
     )
 
@@ -516,6 +517,10 @@ class Client(NodeClient, AccountClient, TargetClient):
         else:
             self._server.delete(_job_path(job_id))
 
+    def delete_checkpoints(self, job_id: str) -> None:
+        """Delete an ended job's checkpoints, except pinned ones. It cannot be undone."""
+        self._server.delete(_job_path(job_id, "checkpoints"), timeout=None)
+
     def drill(self, job: str, fault: str, rank: int = 0) -> Drill:
         """Inject a real fault into a running job, to see it recover.
 
@@ -759,15 +764,37 @@ class Client(NodeClient, AccountClient, TargetClient):
         included): dates or full hours in UTC, such as "2026-03-01".
         """
         query = {"group_by": group_by, "from": since, "to": until}
-        report = self._server.get("/usage", limit=min(limit, PAGE), **query)
+        return cast("UsageReport", self._get_report("/usage", limit, query))
+
+    def storage(
+        self,
+        job: str | None = None,
+        *,
+        project: str | None = None,
+        user: str | None = None,
+        state: str | None = None,
+        labels: Sequence[str] = (),
+        older_than_days: float | None = None,
+        limit: int = PAGE,
+    ) -> StorageReport:
+        """Return what up to ``limit`` jobs hold in storage, the largest first, and each project.
+
+        The other arguments choose jobs. ``older_than_days`` counts from a job's end.
+        """
+        query = {"job": job, "project": project, "user": user, "state": state, "label": [*labels]}
+        report = self._get_report("/storage", limit, query | {"older_than_days": older_than_days})
+        return cast("StorageReport", report)
+
+    def _get_report(self, path: str, limit: int, query: Mapping[str, Any]) -> Any:
+        report = self._server.get(path, limit=min(limit, PAGE), **query)
         while report["next_cursor"] is not None and len(report["items"]) < limit:
             missing_count = limit - len(report["items"])
             page = self._server.get(
-                "/usage", limit=min(missing_count, PAGE), cursor=report["next_cursor"], **query
+                path, limit=min(missing_count, PAGE), cursor=report["next_cursor"], **query
             )
-            # Each page has the totals of all groups, so only the items need joining.
+            # Each page has the totals of all, so only the items need joining.
             report = page | {"items": report["items"] + page["items"]}
-        return cast("UsageReport", report)
+        return report
 
     # Files
 

@@ -154,3 +154,53 @@ class UsageReport(TypedDict):
     """The cluster's idle GPUs, which are not part of `total`. null unless you may view all
     projects.
     """
+
+
+class StoredBytes(TypedDict):
+    """What one job or several hold in storage."""
+
+    checkpoint_bytes: int
+    """KeepStep's checkpoints."""
+    other_bytes: int
+    """Outputs, the script's own files, logs and metrics."""
+
+
+class JobStorage(StoredBytes):
+    """What one job holds."""
+
+    id: str
+    """The job's id."""
+    name: str
+    """The job's name."""
+    project: str
+    """The job's project."""
+    user: str
+    """Who submitted the job."""
+    state: str
+    """The job's state."""
+    ended_at: Time | None
+    """null while the job is active."""
+    measured_at: Time | None
+    """null, with sizes of 0, until the first measurement. That comes within a minute of the job's
+    start, then every 10 minutes, and after its end.
+    """
+
+
+class ProjectStorage(StoredBytes):
+    """What the chosen jobs of one project hold."""
+
+    project: str
+    """Its name."""
+    jobs: int
+    """Their number."""
+
+
+class StorageReport(TypedDict):
+    """One page of jobs, and the sums of all pages."""
+
+    items: list[JobStorage]
+    """The largest first."""
+    next_cursor: str | None
+    """Pass this as `cursor` to get the next page. null on the last page."""
+    projects: list[ProjectStorage]
+    """The largest first."""

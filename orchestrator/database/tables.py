@@ -264,6 +264,16 @@ CHECKPOINTS = Table(
     sqlite_autoincrement=True,
 )
 
+# What each job's folder held when it was last measured.
+FOLDER_SIZES = Table(
+    "folder_sizes",
+    METADATA,
+    _job_id(primary_key=True),
+    _number("checkpoint_bytes"),
+    _number("other_bytes"),
+    _instant("measured_at"),
+)
+
 NODES = Table(
     "nodes",
     METADATA,

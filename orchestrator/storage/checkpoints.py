@@ -6,17 +6,20 @@ A download is streamed as a tar, and checked against the manifest. If a file is 
 breaks off, so a client that knows its size sees that it is incomplete.
 """
 
+import sys
 import time
-from collections.abc import Callable, Generator
+from collections.abc import Callable, Generator, Iterable
 
 import xxhash
 
 from keepstep.snapshot.checkpoint_format import MANIFEST, FileEntry
 from keepstep.state.tree import StateError
 from orchestrator.errors import Unavailable
+from orchestrator.storage import sizes
 from orchestrator.storage.tar_stream import ArchiveStream, stream_tar
 from workers.checkpoint import catalog
 from workers.checkpoint.catalog import read_manifest, read_verified_chunks
+from workers.checkpoint.frozen_files import remove_unneeded
 from workers.contract.agent_messages import RestoreRejection
 from workers.contract.messages import CheckpointRecord
 from workers.storage.folders import (
@@ -26,7 +29,7 @@ from workers.storage.folders import (
     local_path,
     open_folder,
 )
-from workers.storage.records import require_mounted
+from workers.storage.records import read_owner, require_mounted
 from workers.system.background import BoundedExecutor
 from workers.system.unix_users import FileUser, file_rights_of
 
@@ -67,6 +70,7 @@ class StoredCheckpoints:
         self._require_home = require_home
         self._changes = BoundedExecutor(READERS)
         self._verifications = BoundedExecutor(READERS)  # separate, because each takes minutes
+        self._measurements = BoundedExecutor(READERS)
         self._submit_checks = BoundedExecutor(READERS)  # separate, because every submit needs one
         # Separate, because the control loop needs them when jobs end.
         self._listings = BoundedExecutor(READERS)
@@ -160,6 +164,32 @@ class StoredCheckpoints:
         """
         archive = self._call_storage(lambda: stream_archive(url), damage=ValueError)
         return ArchiveStream(archive.size, _translate_state_errors(archive.chunks))
+
+    def remove(self, folder_url: str, urls: Iterable[str]) -> None:
+        """Remove these checkpoints of an ended job, unless they are pinned.
+
+        Unfinished ones go too, and the files that only those have shared.
+        """
+
+        def remove() -> None:
+            for url in urls:
+                catalog.remove_checkpoint(url)
+            catalog.remove_uncommitted(folder_url, attempt=sys.maxsize, generation=0)
+            if owner := read_owner(folder_url):
+                remove_unneeded(folder_url, owner.attempt)
+
+        self._call_storage(remove)
+
+    def measure_folder(self, url: str) -> tuple[int, int]:
+        """Return the bytes of a job's checkpoints, and of all else in its folder."""
+
+        def measure() -> tuple[int, int]:
+            folder = open_folder(url)
+            if not folder.exists():
+                self._require_home()
+            return sizes.measure_folder(folder)
+
+        return self._call_storage(measure, self._measurements)
 
     def remove_folder(self, url: str) -> None:
         """Remove a job's folder with its checkpoints, logs and working directory, if it exists."""

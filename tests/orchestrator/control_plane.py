@@ -21,6 +21,7 @@ from orchestrator.jobs.service.observer import ClusterObserver
 from orchestrator.jobs.service.references import DataReferences
 from orchestrator.jobs.service.secrets import JobSecrets
 from orchestrator.jobs.service.service import JobService
+from orchestrator.jobs.service.storage_use import StorageUseService
 from orchestrator.jobs.service.submission import SubmissionService
 from orchestrator.jobs.service.validation import InputChecks, SpecValidator
 from orchestrator.jobs.store.sql_store import SqlStore
@@ -71,7 +72,8 @@ class SimulatedPlane:
         self.submission = SubmissionService(self.service, self.validator, store, self.clock, self.wake, secrets=self.secrets)
         observer = ClusterObserver(store, self.cluster, self.cluster, self.secrets, SchedulerConfig(), self.clock, folder_of)
         self.planner = JobPlanner(self.validator, observer, store, self.clock)
-        self.deletion = DeletionService(self.service, references, store, self.clock, stored, folder_of)
+        storage_use = StorageUseService(store, self.clock, stored, folder_of)
+        self.deletion = DeletionService(self.service, references, store, self.clock, stored, folder_of, self.inventory, storage_use)
         self.node_service = NodeService(store.nodes, self.cluster, self.clock, self.wake)
         self.drills = DrillService(self.service, references, self.node_service, self.clock, self.cluster, self.wake)
         self.lease = take_lease(store._engine, "cluster")

@@ -25,6 +25,7 @@ from orchestrator.jobs.service.observer import ClusterObserver
 from orchestrator.jobs.service.references import DataReferences
 from orchestrator.jobs.service.secrets import JobSecrets
 from orchestrator.jobs.service.service import JobService
+from orchestrator.jobs.service.storage_use import StorageUseService
 from orchestrator.jobs.service.submission import SubmissionService
 from orchestrator.jobs.service.validation import InputChecks, SpecValidator
 from orchestrator.jobs.spec.job_spec import JobSpec
@@ -116,7 +117,10 @@ class Run:
             secrets=self.secrets,
             new_id=lambda: f"job-{next(ids):012d}",
         )
-        self.deletion = DeletionService(self.service, references, self.store, self.clock, stored, lambda job: job.id)
+        storage_use = StorageUseService(self.store, self.clock, stored, lambda job: job.id)
+        self.deletion = DeletionService(
+            self.service, references, self.store, self.clock, stored, lambda job: job.id, self.inventory, storage_use
+        )
         observer = ClusterObserver(self.store, self.cluster, self.cluster, self.secrets, SchedulerConfig(), self.clock, lambda job: job.id)
         self.planner = JobPlanner(validator, observer, self.store, self.clock)
         self.wakes_at = [0.0, 0.0]  # of each server; until then it sleeps

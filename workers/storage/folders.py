@@ -437,6 +437,11 @@ class RemoteFolder:
                     stored.append(StoredFile(name, entry["size"] or 0, inode=None))
         return stored
 
+    def total_bytes(self) -> int:
+        """Return the size of all files below this prefix."""
+        self._fs.invalidate_cache()
+        return sum(entry["size"] or 0 for entry in self._fs.find(self._path, detail=True).values())
+
     def size(self, name: str) -> int | None:
         # fsspec caches listings, which miss the changes of other processes.
         self._fs.invalidate_cache()

@@ -41,6 +41,7 @@ from keepstep.protocol.status_page import MAX_STEP
 from orchestrator.errors import Unavailable
 from orchestrator.jobs.model.entities import Job
 from orchestrator.jobs.model.states import JobState
+from orchestrator.jobs.store.folder_sizes import JobFilter
 from orchestrator.storage.metric_history import MetricHistory
 from orchestrator.use_cases import UseCases
 
@@ -223,7 +224,10 @@ def checkpoints_page(
     job = use_cases.jobs.job(ref)
     page, following = use_cases.queries.checkpoints(job.id, LIST_ROWS, cursor)
     rows = [serialize_checkpoint(checkpoint) for checkpoint in page]
-    return _render_tab(request, use_cases, job, "checkpoints", rows=rows, following=following)
+    stored = use_cases.storage_use.list_jobs(JobFilter(job.id))
+    return _render_tab(
+        request, use_cases, job, "checkpoints", rows=rows, following=following, stored=stored
+    )
 
 
 @router.post("/save")
@@ -308,7 +312,7 @@ def _make_confirmation_route(action: str) -> Callable[..., Response]:
     return confirm
 
 
-for _action in ("cancel", "suspend", "resume", "drill", "delete"):
+for _action in ("cancel", "suspend", "resume", "drill", "delete", "delete-checkpoints"):
     router.add_api_route(f"/{_action}", _make_confirmation_route(_action))
 
 
@@ -361,3 +365,10 @@ def drill(use_cases: InjectedUseCases, ref: JobRefParam, form: CheckedForm) -> R
 def delete(use_cases: InjectedUseCases, ref: JobRefParam) -> Response:
     use_cases.deletion.delete(ref)
     return redirect("/jobs")
+
+
+@router.post("/delete-checkpoints")
+@threads.in_own_lane
+def delete_checkpoints(use_cases: InjectedUseCases, ref: JobRefParam) -> Response:
+    use_cases.deletion.delete_checkpoints(ref)
+    return redirect(f"/jobs/{ref}/checkpoints")

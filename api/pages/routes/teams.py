@@ -23,11 +23,13 @@ from api.pages.views import performance
 from api.pages.views.performance import split_held_time
 from api.rest.dependencies import CursorParam, InjectedUseCases
 from api.rest.routes.costs import report_usage
+from api.rest.routes.storage import report_storage
 from api.rest.routes.users import AuditFilterParam, drop_empty_filters
 from api.rest.serializers import serialize_audit_entry
 from keepstep.cli.commands.costs import write_csv
 from keepstep.common.formatting import BUCKETS
 from keepstep.schemas import FieldProblem
+from orchestrator.jobs.store.folder_sizes import JobFilter
 
 router = APIRouter()
 
@@ -103,6 +105,7 @@ async def audit_export(
     )
 
 
+LARGEST_JOBS = 10
 MAX_DAYS = 1100
 ROWS = 50
 
@@ -163,6 +166,7 @@ def usage_page(
         bucket_names=BUCKETS,
         figure=performance.build_usage_chart(by_day, first, min(last, today)),
         labels=use_cases.queries.label_names(),
+        storage=report_storage(use_cases, JobFilter(), LARGEST_JOBS),
         # Usage includes deleted jobs, so find out which of the rows still have a job to link to.
         existing=use_cases.queries.job_names([row["key"] or "" for row in report["items"]]),
         cursor=cursor,

@@ -171,3 +171,14 @@ async def export_checkpoint(
     # One array may need a read from the file of each rank, so a chunk can take long.
     name = f"{job_id}-export-{number}.tar"
     return download_response(name, archive.size, archive.chunks, TAR, STALL_S)
+
+
+@router.delete("", status_code=204, summary="Delete a job's checkpoints")
+@threads.in_own_lane
+def delete_checkpoints(use_cases: InjectedUseCases, ref: JobRefParam) -> None:
+    """Deletes those of an ended job that are not pinned. Its outputs, logs and history stay.
+
+    You cannot undo this, so it needs the job's id, not its name. Returns 409 if the job is still
+    active, or another job still needs one of them.
+    """
+    use_cases.deletion.delete_checkpoints(ref)

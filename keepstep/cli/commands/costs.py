@@ -10,6 +10,7 @@ import typer
 
 from keepstep.cli import show
 from keepstep.cli.commands.options import AsJson, StateDir, connect
+from keepstep.cli.commands.storage import describe_storage, print_storage
 from keepstep.client.errors import BadInput
 from keepstep.common.formatting import (
     BUCKETS,
@@ -21,7 +22,15 @@ from keepstep.common.formatting import (
 )
 
 if TYPE_CHECKING:
-    from keepstep.schemas import Idle, Ledger, Totals, UsageGroup, UsageReport
+    from keepstep.schemas import (
+        Idle,
+        Ledger,
+        StorageReport,
+        StoredBytes,
+        Totals,
+        UsageGroup,
+        UsageReport,
+    )
 
 ROWS = 50
 MIN_SHARE = 0.01
@@ -60,6 +69,9 @@ def usage(
             min=1, help=f"Rows to show: {ROWS} by default, all with --csv. Totals cover all."
         ),
     ] = None,
+    storage: Annotated[
+        bool, typer.Option("--storage", help="Show what each project and job holds in storage now.")
+    ] = False,
     as_csv: Annotated[bool, typer.Option("--csv", help="Print the rows as CSV.")] = False,
     as_json: AsJson = False,
     state_dir: StateDir = None,
@@ -69,6 +81,11 @@ def usage(
     Without JOB, it sums up by job, project, user, day or label, and says how many GPUs sat idle.
     That includes deleted jobs.
     """
+    if storage:
+        if group_by != "job" or since or until or as_csv:
+            raise BadInput("works only with JOB, --limit and --json", field="--storage")
+        _show_storage(connect(state_dir, job=job).storage(job, limit=limit or ROWS), as_json)
+        return
     if job is not None:
         if group_by != "job" or since or until or limit or as_csv:
             raise BadInput(
@@ -77,16 +94,18 @@ def usage(
             )
         with connect(state_dir, job=job) as client:
             ledger = client.ledger(job)
+            stored = client.storage(job)["items"]
         if as_json:
             show.print_json(ledger)
         else:
-            _print_ledger(ledger)
+            _print_ledger(ledger, [each for each in stored if each["measured_at"]])
         return
     if as_csv and as_json:
         raise BadInput("cannot be combined with --json; choose one", field="--csv")
     limit = limit or (sys.maxsize if as_csv else ROWS)
     with connect(state_dir) as client:
         report = client.usage(group_by, since, until, limit)
+        stored_now = describe_storage(client.storage(limit=1)["projects"])
     if as_json:
         show.print_json(report)
     elif as_csv:
@@ -95,7 +114,8 @@ def usage(
         show.print_facts([("jobs", "none held any nodes in this time"), *_idle_facts(report)])
     else:
         span = f"from {since or 'the first job'} until {until or 'now'}"
-        show.print_facts([("time", span), *_summary_facts(report["total"]), *_idle_facts(report)])
+        facts = [("time", span), *_summary_facts(report["total"]), *_idle_facts(report)]
+        show.print_facts([*facts, ("storage now", f"{stored_now}; --storage says whose")])
         _print_groups(report, group_by)
         if report["next_cursor"] is not None:
             show.print_remark(f"only the first {limit} rows are shown; raise --limit to see more")
@@ -127,7 +147,16 @@ def _csv_row(group: Mapping[str, Any]) -> list[Any]:
     ]
 
 
-def _print_ledger(ledger: Ledger) -> None:
+def _show_storage(report: StorageReport, as_json: bool) -> None:
+    if as_json:
+        show.print_json(report)
+        return
+    print_storage(report)
+    if report["next_cursor"] is not None:
+        show.print_remark("only the largest jobs are shown; raise --limit to see more")
+
+
+def _print_ledger(ledger: Ledger, stored: Sequence[StoredBytes]) -> None:
     waits = f"{format_duration(ledger['queued_seconds'])} in the queue"
     if ledger["suspended_seconds"]:
         waits += f", {format_duration(ledger['suspended_seconds'])} suspended"
@@ -143,6 +172,7 @@ def _print_ledger(ledger: Ledger) -> None:
     if ledger["cost_per_1000_steps"] is not None:
         price = format_money(ledger["cost_per_1000_steps"], ledger["currency"])
         facts["steps"] += f", at {price} per 1,000"
+    facts["storage"] = describe_storage(stored) if stored else "not measured yet"
     show.print_facts([*facts.items(), ("free of charge", waits)])
     _print_buckets(ledger)
 

@@ -602,7 +602,7 @@ def cancel(
     _require_job_or_labels(jobs, labels)
     if not jobs:
         job_ids = connect(state_dir, reason).cancel_all(labels or (), grace, force, project)
-        _print_affected_jobs(job_ids, "cancel requested for", as_json)
+        print_affected_jobs(job_ids, "cancel requested for", as_json)
         return
     # Find all first, so that a misspelled name cancels nothing.
     clients = [connect(state_dir, reason, job) for job in jobs]
@@ -621,7 +621,7 @@ def _require_job_or_labels(job: Sequence[str] | None, labels: list[str] | None) 
         raise BadInput("JOB: either name the job, or choose jobs with `--label NAME=VALUE`")
 
 
-def _print_affected_jobs(job_ids: Sequence[str], summary: str, as_json: bool) -> None:
+def print_affected_jobs(job_ids: Sequence[str], summary: str, as_json: bool) -> None:
     show.print_result(
         {"job_ids": job_ids}, f"{summary} {format_quantity(len(job_ids), 'job')}", as_json
     )
@@ -709,26 +709,6 @@ def _print_request_result(
         show.print_result(job, f"{job['id']} {job['state']}: {job['message']}", as_json)
     else:
         show.print_result(job, f"{job['id']}: {summary} {job['state']}", as_json)
-
-
-def delete(
-    job: Annotated[
-        str | None, typer.Argument(metavar="JOB_ID", help="Job id. A name is not accepted.")
-    ] = None,
-    labels: LabelsOption = None,
-    project: ProjectOption = None,
-    reason: ReasonOption = "",
-    as_json: AsJson = False,
-    state_dir: StateDir = None,
-) -> None:
-    """Delete an ended job with its checkpoints, logs and history. You cannot undo this."""
-    _require_job_or_labels(job, labels)
-    client = connect(state_dir, reason, job)
-    if job is None:
-        _print_affected_jobs(client.delete_all(labels or (), project), "deleted", as_json)
-        return
-    client.delete(job)
-    show.print_result({"deleted": job}, f"deleted {job}", as_json)
 
 
 def wait(

@@ -13,6 +13,7 @@ import time
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 
+from keepstep.common.formatting import format_quantity
 from keepstep.protocol.reasons import EventReason, Reason
 from orchestrator.accounts.model import AuditRecord
 from orchestrator.accounts.principal import SERVER, ScopedService
@@ -22,8 +23,10 @@ from orchestrator.event_log import log_events
 from orchestrator.jobs.model.entities import Job, JobEvent
 from orchestrator.jobs.model.states import AttemptState
 from orchestrator.jobs.rules.lifecycle.allowed_requests import JobVerb
+from orchestrator.jobs.service.inventory import InventoryUpdater
 from orchestrator.jobs.service.references import DataReferences
 from orchestrator.jobs.service.service import JobService, format_labels, require_verb_allowed
+from orchestrator.jobs.service.storage_use import StorageUseService
 from orchestrator.jobs.spec.job_spec import JOB_ID
 from orchestrator.jobs.store.sql_store import SqlStore
 from orchestrator.nodes.model.records import DAY
@@ -48,7 +51,11 @@ class DeletionService(ScopedService):
         clock: WallClock,
         stored: StoredCheckpoints,
         folder_of: Callable[[Job], str],
+        inventory: InventoryUpdater,
+        storage_use: StorageUseService,
     ) -> None:
+        self._inventory = inventory
+        self._storage_use = storage_use
         self._jobs = jobs
         self._references = references
         self._store = store
@@ -66,6 +73,34 @@ class DeletionService(ScopedService):
         Raises NotFoundError, RefusedError ``id_needed``, ``job_not_final``, ``job_not_removed``,
         ``checkpoint_pinned``, ``checkpoint_in_use``, ``input_in_use``.
         """
+        job = self._find_ended(job_id)
+        # This refuses if other jobs need the data. Otherwise it marks the job, so that no new job
+        # can rely on it, and an interrupted deletion is finished later.
+        self._references.begin_job_deletion(job.id, self._clock.now())
+        self._remove_folder(job)
+        self._store.delete_job(job.id)
+        self._record_deletion(job, why)
+
+    def delete_checkpoints(self, job_id: str) -> None:
+        """Delete an ended job's checkpoints, except pinned ones. All else stays.
+
+        Raises like ``delete``.
+        """
+        job = self._find_ended(job_id)
+        self._inventory.refresh(job)
+        urls = self._references.list_deletable_checkpoints(job.id)
+        try:
+            self._stored.remove(self._folder_of(job), urls)
+        finally:
+            self._inventory.refresh(job)
+        if urls:
+            text = f"a user deleted {format_quantity(len(urls), 'checkpoint')}"
+            event = JobEvent(job.id, self._clock.now(), str(EventReason.REQUESTED), text)
+            self._jobs.add_event(self._jobs.job(job.id), event)
+        self._storage_use.measure(job)
+
+    def _find_ended(self, job_id: str) -> Job:
+        """Return a job that no node writes to any more."""
         if not JOB_ID.fullmatch(job_id):
             raise RefusedError(
                 "id_needed",
@@ -78,12 +113,7 @@ class DeletionService(ScopedService):
         if newest is not None and newest.state is not AttemptState.ENDED:
             text = f"KeepStep is still cleaning up after job {job.id}; try again in a moment"
             raise RefusedError("job_not_removed", text)
-        # This refuses if other jobs need the data. Otherwise it marks the job, so that no new job
-        # can rely on it, and an interrupted deletion is finished later.
-        self._references.begin_job_deletion(job.id, self._clock.now())
-        self._remove_folder(job)
-        self._store.delete_job(job.id)
-        self._record_deletion(job, why)
+        return job
 
     def delete_labeled(self, labels: dict[str, str], project: str) -> list[str]:
         """Delete all jobs with these labels, newest first, and return their ids.

@@ -118,6 +118,12 @@ class DataReferences(ScopedService):
         """
         self._refuse_if_needed(f"delete job {job_id}", self._store.begin_delete(job_id, now))
 
+    def list_deletable_checkpoints(self, job_id: str) -> list[str]:
+        """Return the URLs of a job's checkpoints without a pin, unless a job needs one of them."""
+        urls, dependents = self._store.references.list_unpinned(job_id)
+        self._refuse_if_needed(f"delete the checkpoints of job {job_id}", dependents)
+        return urls
+
     def begin_unpin(self, checkpoint: TrackedCheckpoint) -> None:
         """Mark a checkpoint as unpinned. Only then may its pin leave storage."""
         dependents = self._store.references.begin_unpin(checkpoint.job_id, checkpoint.url)

@@ -57,7 +57,7 @@ class OriginResolver:
         had_checkpoints = bool(checkpoints) or parent.checkpoint_step is not None
         if had_checkpoints and not intact:  # it must not start over silently
             text = (
-                f"all checkpoints of job {parent.id} are damaged or unreadable; "
+                f"all checkpoints of job {parent.id} are deleted, damaged or unreadable; "
                 "to start from step 0, submit the job as a new one"
             )
             raise RefusedError("no_sound_checkpoint", text)

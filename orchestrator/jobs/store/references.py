@@ -95,6 +95,15 @@ class SqlReferences:
         with read_transaction(self._engine) as connection:
             return _find_dependents(connection, _names_checkpoint(job_id, url))
 
+    def list_unpinned(self, job_id: str) -> tuple[list[str], list[DependentJob]]:
+        """Return the URLs of a job's checkpoints without a pin, and the jobs that need any."""
+        query = select(CHECKPOINTS.c.url).filter_by(job_id=job_id, pinned_at=None)
+        with read_transaction(self._engine) as connection:
+            urls = list(connection.scalars(query))
+            names = [ALL_CHECKPOINTS, *map(posixpath.basename, urls)]
+            needs_one = and_(REFERENCES.c.source == job_id, REFERENCES.c.checkpoint.in_(names))
+            return urls, _find_dependents(connection, needs_one)
+
     def begin_unpin(self, job_id: str, url: str) -> list[DependentJob]:
         """Mark a checkpoint as unpinned, so that no new job relies on its pin.
 

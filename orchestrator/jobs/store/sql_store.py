@@ -84,6 +84,7 @@ from orchestrator.jobs.model.references import (
     list_named_references,
 )
 from orchestrator.jobs.model.states import Stop
+from orchestrator.jobs.store.folder_sizes import SqlFolderSizes
 from orchestrator.jobs.store.job_lists import build_job_filters
 from orchestrator.jobs.store.open_jobs import OpenJobCache
 from orchestrator.jobs.store.queries import FINAL_STATES, OPEN_STATES, JobQueries
@@ -141,6 +142,7 @@ class SqlStore(JobQueries):
         self._open_jobs = OpenJobCache(engine)
         self.limits = SqlCostLimits(engine)
         self.references = SqlReferences(engine)
+        self.folder_sizes = SqlFolderSizes(engine)
         self.accounts = SqlAccounts(engine)
         self.projects = SqlProjects(engine)
         self.audit = SqlAudit(engine)

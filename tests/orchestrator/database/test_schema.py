@@ -23,7 +23,7 @@ from orchestrator.errors import Unavailable
 from orchestrator.jobs.store.sql_store import SqlStore
 from orchestrator.settings import ServerSettings
 
-NEWEST = "0019"
+NEWEST = "0020"
 
 
 def test_the_migrated_schema_is_the_one_in_the_code(engine: Engine) -> None:

@@ -1,0 +1,100 @@
+"""The table of what each job's folder holds."""
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from sqlalchemy import Engine, and_, func, or_, select
+
+from orchestrator.accounts.model import Permission
+from orchestrator.accounts.principal import Principal
+from orchestrator.database.engine import read_transaction, write_transaction
+from orchestrator.database.statements import upsert
+from orchestrator.database.tables import FOLDER_SIZES, JOBS
+from orchestrator.jobs.model.states import JobState
+from orchestrator.jobs.store.job_lists import build_job_filters
+from orchestrator.jobs.store.references import lock_jobs
+
+ACTIVE_EVERY_S = 600.0
+SETTLE_S = 30.0  # after a job's end, in which its nodes may still write logs
+
+
+class FolderSize(NamedTuple):
+    """The bytes in a job's folder, or in those of several jobs."""
+
+    checkpoint_bytes: int = 0
+    other_bytes: int = 0
+
+
+class StoredJob(NamedTuple):
+    """A job with its folder's size, which is 0 until ``measured_at``. Times are Unix seconds."""
+
+    id: str
+    name: str
+    project: str
+    user: str
+    state: str
+    ended_at: float | None
+    measured_at: float | None
+    checkpoint_bytes: int
+    other_bytes: int
+
+
+@dataclass(frozen=True)
+class JobFilter:
+    """Chooses jobs. Empty fields filter nothing."""
+
+    job_id: str = ""
+    project: str = ""
+    user: str = ""
+    state: JobState | None = None
+    labels: Mapping[str, str] = field(default_factory=dict)
+    ended_before: float | None = None
+
+
+class SqlFolderSizes:
+    """Every method is one transaction. Thread-safe. Raises Unavailable."""
+
+    def __init__(self, engine: Engine) -> None:
+        self._engine = engine
+
+    def list_jobs(self, wanted: JobFilter, principal: Principal) -> list[StoredJob]:
+        """Return the jobs that ``principal`` may view, the largest first."""
+        conditions = build_job_filters(wanted.state, wanted.labels, "", wanted.project, wanted.user)
+        if wanted.job_id:
+            conditions.append(JOBS.c.id == wanted.job_id)
+        if wanted.ended_before is not None:
+            conditions.append(JOBS.c.ended_at < wanted.ended_before)
+        projects = principal.list_permitted_projects(Permission.VIEW)
+        if projects is not None:
+            conditions.append(JOBS.c.project.in_(sorted(projects)))
+        checkpoints, others = (
+            func.coalesce(FOLDER_SIZES.c[name], 0) for name in FolderSize._fields
+        )
+        facts = JOBS.c["id", "name", "project", "user", "state", "ended_at"]
+        query = (
+            select(*facts, FOLDER_SIZES.c.measured_at, checkpoints, others)
+            .outerjoin_from(JOBS, FOLDER_SIZES)
+            .where(*conditions)
+            .order_by((checkpoints + others).desc(), JOBS.c.id)
+        )
+        with read_transaction(self._engine) as connection:
+            return [*map(StoredJob._make, connection.execute(query))]
+
+    def list_outdated(self, now: float) -> list[str]:
+        """Return the ids of the jobs whose folders are due to be measured, the newest first."""
+        measured_at = FOLDER_SIZES.c.measured_at
+        is_outdated = or_(
+            measured_at.is_(None),
+            measured_at < JOBS.c.ended_at + SETTLE_S,
+            and_(JOBS.c.ended_at.is_(None), measured_at < now - ACTIVE_EVERY_S),
+        )
+        query = select(JOBS.c.id).outerjoin(FOLDER_SIZES).where(JOBS.c.attempt > 0, is_outdated)
+        with read_transaction(self._engine) as connection:
+            return list(connection.scalars(query.order_by(JOBS.c.created_at.desc())))
+
+    def save(self, job_id: str, size: FolderSize, measured_at: float) -> None:
+        with write_transaction(self._engine) as connection:
+            if lock_jobs(connection, [job_id]):
+                row = {"job_id": job_id, "measured_at": measured_at, **size._asdict()}
+                upsert(connection, FOLDER_SIZES, [row], ("job_id",))
