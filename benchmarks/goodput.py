@@ -1,8 +1,9 @@
 """Measure the time that a job with 1 GB of state loses against a bare run, with a kill every 3 minutes.
 
-``python benchmarks/goodput.py`` runs KeepStep, torchrun and Ray Train one after the other, in about 45 minutes. It then renews the first
-table and the chart of docs/benchmarks.md, which describes the method. ``--systems`` repeats some of them, and keeps the others' samples.
-Other options leave that page alone. For a quick look, use ``--systems keepstep --every 30 --kills 2``.
+``python benchmarks/goodput.py`` runs KeepStep, torchrun and Ray Train one after the other, on one node and on two, in about two hours. It
+then renews the first table and the chart of docs/benchmarks.md, which describes the method. ``--systems`` and ``--nodes`` repeat some runs,
+and keep the others' samples. Other options leave that page alone.
+For a quick look, use ``--systems keepstep --nodes 1 --every 30 --kills 2``.
 
 The exit code is 1 if a system fails, or if a step has other weights than in its first run or in the bare run.
 """
@@ -15,11 +16,11 @@ import tempfile
 import time
 import traceback
 from dataclasses import asdict
-from itertools import pairwise
+from itertools import pairwise, product
 from pathlib import Path
 from statistics import fmean, median
 
-from goodput_report import CHART, Loss, draw_chart, format_table, renew_page
+from goodput_report import CHART, OURS, SETTINGS, Loss, count_kills, draw_chart, format_table, renew_page
 from kills import COME_BACK_S, cost
 from systems.bare import Bare
 from systems.keepstep import KeepStep
@@ -29,6 +30,9 @@ from systems.torchrun import Torchrun
 
 NAMES = {"keepstep": "KeepStep", "torchrun": "torchrun", "ray": "Ray Train"}
 RANKS = 2
+NODES = (1, 2)
+FEWEST_KILLS = 4  # for the docs
+BARE_S = 60
 POLL_S = 0.25  # a faster look at the logs would take CPU time from the ranks
 COLD_STEPS = 3  # of a bare run, which still allocate memory
 # No system is measured during its warm-up. A rival saves four times in it, of which the first is cold.
@@ -37,14 +41,15 @@ WARM_UP_STEPS = 5 * WARM_UP_INTERVAL - 1
 AFTERMATH = 0.2  # of the time between kills; a restart slows down later steps too, as with a cold save
 
 
-def build_system(key: str, env: dict[str, str], kills_nodes: bool) -> System:
-    """KeepStep has its default settings and two nodes, so it also pays for parity. The rivals need only one node for kills of ranks."""
+def build_system(key: str, env: dict[str, str], nodes: int) -> System:
+    """KeepStep has its default settings. With two nodes, each system also has a free one."""
+    loses_nodes = nodes > 1
     if key == "keepstep":
-        return KeepStep(NAMES[key], "large_keepstep.py", {}, RANKS, env, "free" if kills_nodes else None, memory_gb=3)
+        return KeepStep(NAMES[key], "large_keepstep.py", {}, nodes, env, "free" if loses_nodes else None, memory_gb=6 // nodes)
     if key == "torchrun":
-        return Torchrun("large_dcp.py", env)
+        return Torchrun("large_dcp.py", env, loses_nodes=loses_nodes)
     # With a look at the workers each second, a kill is noticed soon, and steps lose little CPU time.
-    return RayTrain(0, kills_nodes, env=env | {"RAY_TRAIN_HEALTH_CHECK_INTERVAL_S": "1"})
+    return RayTrain(0, loses_nodes, env=env | {"RAY_TRAIN_HEALTH_CHECK_INTERVAL_S": "1"})
 
 
 def await_steps(job: Job, count: int) -> list[Step]:
@@ -53,7 +58,6 @@ def await_steps(job: Job, count: int) -> list[Step]:
 
 
 def run_bare(env: dict[str, str], seconds: float) -> list[Step]:
-    """Run for as long as a system's ranks live between two kills, because steps get slower as a process ages."""
     with (
         tempfile.TemporaryDirectory(prefix="ks-bench-") as folder,
         Bare("bare", "large_training.py", env).submit(Path(folder), RANKS) as job,
@@ -117,7 +121,7 @@ def await_phase(job: Job, due_at: float, phase: float) -> None:
 
 
 def run_with_kills(system: System, every_s: float, kills: int) -> tuple[list[Step], list[float]]:
-    """Return all steps of rank 0, and the times of the kills."""
+    """Return all steps of rank 0, and the times of the kills. If the system has a free node, every second kill hits a whole node."""
     killed_at: list[float] = []
     with tempfile.TemporaryDirectory(prefix="ks-bench-") as folder:
         (home := Path(folder, "service")).mkdir()
@@ -128,10 +132,11 @@ def run_with_kills(system: System, every_s: float, kills: int) -> tuple[list[Ste
             if not isinstance(system, KeepStep):
                 set_interval(work, choose_interval(warm_up, every_s))
             for number in range(kills):
-                if job.repair:
+                keeps_node = number % 2 == 0
+                if job.repair and keeps_node:  # early, so that the free node is idle when it is needed
                     job.repair()
                 await_phase(job, warm_up[-1].at + (number + 1 - AFTERMATH) * every_s, (number + 0.5) / kills)
-                killed_at.append(job.kill_last_rank())
+                killed_at.append(job.kill_last_rank(keeps_node))
                 recovery = wait_for(lambda: cost(job.steps(), killed_at[-1]), COME_BACK_S + every_s, "a new step", POLL_S)
                 print(f"  a new step {recovery.seconds:.1f} s after the kill, and {recovery.again} repeated ones", flush=True)
             time.sleep(AFTERMATH * every_s)
@@ -178,55 +183,59 @@ def check_weights(steps: list[Step]) -> None:
             raise RuntimeError(f"two runs of step {step.step} ended with different weights")
 
 
-def measure(key: str, args: argparse.Namespace, bare_runs: list[list[Step]]) -> Loss:
+def measure(key: str, nodes: int, args: argparse.Namespace, bare_runs: list[list[Step]]) -> Loss:
     """Run a system between two bare runs. The last of ``bare_runs`` serves as the first, and the second is added to them."""
     env = {"BENCH_STATE_MB": str(args.state_mb)}
+    bare_s = min(BARE_S, args.every)
     if not bare_runs:
-        bare_runs.append(run_bare(env, args.every))
-    steps, killed_at = run_with_kills(build_system(key, env, args.fault == "node"), args.every, args.kills)
-    bare_runs.append(run_bare(env, args.every))
+        bare_runs.append(run_bare(env, bare_s))
+    steps, killed_at = run_with_kills(build_system(key, env, nodes), args.every, args.kills)
+    bare_runs.append(run_bare(env, bare_s))
     before, after = bare_runs[-2:]
-    (args.output / f"{key}-steps.json").write_text(json.dumps({"bare": [before, after], "steps": steps, "killed_at": killed_at}))
+    (args.output / f"{key}-{nodes}-steps.json").write_text(json.dumps({"bare": [before, after], "steps": steps, "killed_at": killed_at}))
     check_weights([*before, *steps])
     return split_loss(steps[WARM_UP_STEPS - 1 :], killed_at, [measure_step_s(before), measure_step_s(after)], args.every)
+
+
+def read_losses(folder: Path, nodes: int) -> dict[str, Loss]:
+    files = {name: folder / f"{key}-{nodes}.json" for key, name in NAMES.items()}
+    return {name: Loss(**json.loads(file.read_text())) for name, file in files.items() if file.exists()}
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--systems", nargs="*", choices=NAMES, default=list(NAMES), help="without names, only write the results again")
+    parser.add_argument("--nodes", nargs="+", type=int, choices=NODES, default=NODES)
     parser.add_argument("--every", type=int, default=180, help="seconds between kills")
-    parser.add_argument("--kills", type=int, default=3, help="per system")
+    parser.add_argument("--kills", type=int, default=6, help="per run")
     parser.add_argument("--state-mb", type=int, default=1000)
-    parser.add_argument("--fault", choices=("rank", "node"), default="rank", help="torchrun cannot replace a node, so it is left out")
     parser.add_argument("--output", type=Path, default=Path("build/benchmarks"))
     args = parser.parse_args()
     end_in_order()
-    is_standard = all(getattr(args, name) == parser.get_default(name) for name in ("every", "state_mb", "fault"))
-    args.output /= f"goodput-{args.state_mb}mb-{args.fault}-{args.every}s"  # only samples of one folder can be compared
+    is_standard = all(getattr(args, name) == parser.get_default(name) for name in ("every", "state_mb"))
+    args.output /= f"goodput-{args.state_mb}mb-{args.every}s"  # only samples of one folder can be compared
     args.output.mkdir(parents=True, exist_ok=True)
     failed = []
     bare_runs: list[list[Step]] = []
-    for key in args.systems:
-        if (key, args.fault) == ("torchrun", "node"):
-            continue
-        print(f"{time.strftime('%H:%M:%S')} {NAMES[key]}", flush=True)
-        samples = args.output / f"{key}.json"
+    for nodes, key in product(args.nodes, args.systems):
+        print(f"{time.strftime('%H:%M:%S')} {NAMES[key]}, {SETTINGS[nodes]}", flush=True)
+        samples = args.output / f"{key}-{nodes}.json"
         samples.unlink(missing_ok=True)
         try:
-            samples.write_text(json.dumps(asdict(measure(key, args, bare_runs)), indent=1))
-        except Exception:  # the other systems are still worth their time
+            samples.write_text(json.dumps(asdict(measure(key, nodes, args, bare_runs)), indent=1))
+        except Exception:  # the other runs are still worth their time
             traceback.print_exc()
-            failed.append(NAMES[key])
-    files = {name: args.output / f"{key}.json" for key, name in NAMES.items()}
-    losses = {name: Loss(**json.loads(file.read_text())) for name, file in files.items() if file.exists()}
-    table = format_table(losses, args.every)
+            failed.append(f"{NAMES[key]}, {SETTINGS[nodes]}")
+    results = {nodes: read_losses(args.output, nodes) for nodes in NODES}
+    table = format_table(results, args.every)
     print(f"\n{table}\n\nThe samples and the chart are in {args.output}.")
-    draw_chart(losses, args.every, args.output / "chart.svg")
-    if is_standard and len(losses) == len(NAMES) and all(len(loss.restart_s) >= parser.get_default("kills") for loss in losses.values()):
+    draw_chart(results, args.every, args.output / "chart.svg")
+    has_comparisons = all(OURS in losses and len(losses) > 1 for losses in results.values())
+    if is_standard and has_comparisons and count_kills(results) >= FEWEST_KILLS:
         renew_page(table)
-        draw_chart(losses, args.every, CHART)
+        draw_chart(results, args.every, CHART)
     if failed:
-        sys.exit(f"The table lacks these systems, because they failed: {', '.join(failed)}")
+        sys.exit(f"The table lacks these runs, because they failed: {'; '.join(failed)}")
 
 
 if __name__ == "__main__":

@@ -1,15 +1,18 @@
 """Turns the samples of ``goodput.py`` into the first table and the chart of docs/benchmarks.md."""
 
+import math
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from statistics import fmean
+from statistics import fmean, variance
+
+from intervals import student_t
 
 PAGE = Path(__file__).parents[1] / "docs" / "benchmarks.md"
 CHART = PAGE.parent / "images" / "benchmarks.svg"
 BEGIN, END = "<!-- make bench writes this table -->\n", "<!-- end of the table -->\n"
 OURS = "KeepStep"
-GOAL = 1 / 3  # of a rival's lost time
+SETTINGS = {1: "one node", 2: "two nodes"}
 COLORS = {"steady overhead": "#2563eb", "repeated work": "#f59e0b", "restart": "#9ca3af"}
 
 
@@ -35,33 +38,48 @@ class Loss:
         return sum(self.parts_s)
 
     @property
-    def range_s(self) -> tuple[float, float]:
-        """Add up the best samples, and the worst. Repeated work counts with its mean, because we vary it on purpose."""
-        low, high = (extreme(self.steady_s) + fmean(self.repeated_s) + extreme(self.restart_s) for extreme in (min, max))
-        return low, high
+    def error_s(self) -> float:
+        """The standard error of ``total_s``, from the kills' scatter and the drift between the bare runs.
+
+        It is on the safe side, because we vary the repeated work on purpose.
+        """
+        before, after = self.steady_s[::2], self.steady_s[1::2]
+        totals = [(a + b) / 2 + sum(rest) for a, b, *rest in zip(before, after, self.repeated_s, self.restart_s, strict=True)]
+        drift_s = (fmean(before) - fmean(after)) / 2
+        return math.sqrt(variance(totals) / len(totals) + drift_s**2)
 
 
-def format_table(losses: Mapping[str, Loss], every_s: float) -> str:
-    """Return Markdown with a row for each system."""
-    header = ["", "goodput", "time lost per kill", *COLORS, "saves every", "KeepStep's loss in comparison"]
+type Results = Mapping[int, Mapping[str, Loss]]  # by the number of nodes, and by system
+
+
+def count_kills(results: Results) -> int:
+    return min((len(loss.restart_s) for losses in results.values() for loss in losses.values()), default=0)
+
+
+def format_table(results: Results, every_s: float) -> str:
+    """Return Markdown with a row for each run."""
+    header = ["", "", "goodput", "time lost per kill", *COLORS, "saves every", "KeepStep loses (95 % interval)"]
     lines = [f"| {' | '.join(header)} |", "|---" * len(header) + "|"]
-    for name, loss in losses.items():
-        low, high = loss.range_s
-        cells = [name, f"{100 * (1 - loss.total_s / every_s):.1f} %", f"{loss.total_s:.1f} s ({low:.1f} to {high:.1f})"]
-        cells += [f"{seconds:.1f} s" for seconds in loss.parts_s]
-        cells.append(f"{loss.save_steps:.0f} steps")
-        cells.append(_format_ratio(losses[OURS], loss) if name != OURS and OURS in losses else "")
-        lines.append(f"| {' | '.join(cells)} |")
-    if bare_s := [seconds for loss in losses.values() for seconds in loss.bare_step_s]:
-        kills = min(len(loss.restart_s) for loss in losses.values())
-        lines += ["", f"Kills per system: {kills}, {every_s:g} s apart. A bare step took {min(bare_s):.3f} to {max(bare_s):.3f} s."]
+    for nodes, losses in results.items():
+        for name, loss in losses.items():
+            cells = [SETTINGS[nodes], name, f"{100 * (1 - loss.total_s / every_s):.1f} %"]
+            cells += [f"{seconds:.1f} s" for seconds in (loss.total_s, *loss.parts_s)]
+            cells.append(f"{loss.save_steps:.0f} steps")
+            cells.append(_format_ratio(losses[OURS], loss) if name != OURS and OURS in losses else "")
+            lines.append(f"| {' | '.join(cells)} |")
+    if bare_s := [seconds for losses in results.values() for loss in losses.values() for seconds in loss.bare_step_s]:
+        lines += [
+            "",
+            f"Kills per row: {count_kills(results)}, {every_s:g} s apart. A bare step took {min(bare_s):.3f} to {max(bare_s):.3f} s.",
+        ]
     return "\n".join(lines)
 
 
 def _format_ratio(ours: Loss, rival: Loss) -> str:
     ratio = ours.total_s / rival.total_s
-    low, high = ours.range_s[0] / rival.range_s[1], ours.range_s[1] / rival.range_s[0]
-    return f"{ratio:.2f} times ({low:.2f} to {high:.2f}); goal {GOAL:.2f}: {'met' if ratio <= GOAL else '**missed**'}"
+    relative_error = math.hypot(ours.error_s / ours.total_s, rival.error_s / rival.total_s)
+    factor = math.exp(relative_error * student_t(len(ours.restart_s) + len(rival.restart_s) - 2))
+    return f"{ratio:.2f} times as much ({ratio / factor:.2f} to {ratio * factor:.2f})"
 
 
 def renew_page(table: str) -> None:
@@ -70,12 +88,13 @@ def renew_page(table: str) -> None:
     PAGE.write_text(f"{before}{BEGIN}\n{table}\n\n{END}{after}")
 
 
-def draw_chart(losses: Mapping[str, Loss], every_s: float, file: Path) -> None:
+def draw_chart(results: Results, every_s: float, file: Path) -> None:
     """Draw each system's lost time as a bar with its three parts."""
     from matplotlib import rc_context
     from matplotlib.figure import Figure
 
-    figure = Figure(figsize=(9, 1.2 + 0.6 * len(losses)), layout="constrained")
+    losses = {f"{name}, {SETTINGS[nodes]}": loss for nodes, some in results.items() for name, loss in some.items()}
+    figure = Figure(figsize=(9, 1.2 + 0.5 * len(losses)), layout="constrained")
     axes = figure.subplots()
     for index, (part, color) in enumerate(COLORS.items()):
         widths = [loss.parts_s[index] for loss in losses.values()]

@@ -22,6 +22,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from cpu_meter import MARK, Meter, Sample, list_uses
+from intervals import student_t
 from kills import first_step
 from recovery import spread
 from systems.bare import Bare
@@ -31,8 +32,6 @@ from systems.system import Job, System, end_in_order
 SCRIPT = "steady.py"
 SETTLE_S = 15.0  # from the first step until the node's monitor has started
 NEVER = 10**6  # steps
-# Student's t for a 95 % interval, by degrees of freedom. A missing number takes the next lower one, which widens the interval a little.
-STUDENT_T = {1: 12.706, 2: 4.303, 3: 3.182, 4: 2.776, 5: 2.571, 7: 2.365, 9: 2.262, 14: 2.145, 19: 2.093, 29: 2.045}
 
 
 @dataclass(frozen=True)
@@ -107,7 +106,7 @@ def describe_ratios(ratios: list[float], digits: int) -> str:
     if len(ratios) < 2:
         return f"{mean:.{digits}f}"
     error = statistics.stdev(map(math.log, ratios)) / math.sqrt(len(ratios))
-    factor = math.exp(error * min(t for degrees, t in STUDENT_T.items() if degrees < len(ratios)))
+    factor = math.exp(error * student_t(len(ratios) - 1))
     return f"{mean:.{digits}f} ({mean / factor:.{digits}f} to {mean * factor:.{digits}f})"
 
 

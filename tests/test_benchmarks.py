@@ -80,10 +80,12 @@ def test_only_the_generated_table_of_the_page_is_renewed(goodput: ModuleType, mo
     old = report.PAGE.read_text()
     monkeypatch.setattr(report, "PAGE", tmp_path / "page.md")
     report.PAGE.write_text(old)
-    losses = {"KeepStep": report.Loss([1, 3], [2], [4], [1.0], 9), "torchrun": report.Loss([10], [2, 8], [5], [1.0], 20)}
-    report.renew_page(report.format_table(losses, 100))
+    ours = report.Loss(steady_s=[2] * 4, repeated_s=[2, 2], restart_s=[4, 4], bare_step_s=[1.0, 1.0], save_steps=9)
+    rival = report.Loss(steady_s=[10] * 4, repeated_s=[3, 7], restart_s=[5, 5], bare_step_s=[1.0, 1.0], save_steps=20)
+    report.renew_page(report.format_table({1: {"KeepStep": ours, "torchrun": rival}}, 100))
     new = report.PAGE.read_text()
-    assert "| 80.0 % | 20.0 s (20.0 to 20.0) | 10.0 s | 5.0 s | 5.0 s | 20 steps | 0.40 times (0.35 to 0.45); goal 0.33: **missed**" in new
+    # The rival's 20 s have a standard error of a tenth, and t is 4.303.
+    assert "| 80.0 % | 20.0 s | 10.0 s | 5.0 s | 5.0 s | 20 steps | 0.40 times as much (0.26 to 0.62)" in new
     assert (new.split(report.BEGIN)[0], new.split(report.END)[1]) == (old.split(report.BEGIN)[0], old.split(report.END)[1])
 
 

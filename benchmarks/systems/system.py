@@ -52,15 +52,15 @@ class Job:
             seen += [Step(float(at), *map(int, numbers)) for at, *numbers in map(bytes.split, lines)]
         return seen
 
-    def kill_last_rank(self) -> float:
+    def kill_last_rank(self, keeps_node: bool = False) -> float:
         """Kill the process of the last rank's newest step, or its whole node. Return the time. Raises ProcessLookupError if it is gone."""
         pid = self.steps(self.ranks - 1)[-1].pid
         node: list[psutil.Process] = []
-        if self.repair is not None:
+        if self.repair is not None and not keeps_node:
             rank = psutil.Process(pid)
             worker = psutil.Process(int(rank.environ().get("KEEPSTEP_AGENT_PID", pid)))  # a container's rank has other ancestors
-            raylet = next(parent for parent in worker.parents() if parent.name() == "raylet")
-            pid, node = raylet.pid, [*raylet.children(recursive=True), *rank.parents()[:1], rank]
+            root = next((parent for parent in worker.parents() if parent.name() == "raylet"), rank.parent())  # or torchrun's agent
+            pid, node = root.pid, [*root.children(recursive=True), *rank.parents()[:1], rank]
         at = time.time()
         os.kill(pid, signal.SIGKILL)
         for process in node:

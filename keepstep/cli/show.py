@@ -52,7 +52,7 @@ def escape_controls(text: str) -> str:
     """Escape control characters, direction marks and zero-width characters, except newlines and
     tabs.
     """
-    if text.isprintable():
+    if text.replace("\n", "").replace("\t", "").isprintable():
         return text
     return "".join(c if c in "\n\t" or not is_hidden(c) else escape_character(c) for c in text)
 

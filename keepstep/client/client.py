@@ -803,7 +803,8 @@ class Client(NodeClient, AccountClient, TargetClient):
 
         ``path``: only this file or folder.
         """
-        return [*self._server.iter_items(_job_path(job, "files"), path=path, limit=5000)]
+        # The server walks the whole folder for each page.
+        return [*self._server.iter_items(_job_path(job, "files"), path=path, limit=50_000)]
 
     def download(
         self,
@@ -835,10 +836,7 @@ class Client(NodeClient, AccountClient, TargetClient):
             progress=lambda done_bytes: progress(done_bytes, total_bytes),
             trusted_folder=trusted_folder,
         )
-        return {
-            Path(folder, path): downloader.fetch(file, Path(folder, path))
-            for path, file in chosen.items()
-        }
+        return downloader.fetch_all({folder / path: file for path, file in chosen.items()})
 
 
 def _read_job(job: Mapping[str, Any] | Path | str | LoadedJobSpec) -> LoadedJobSpec:

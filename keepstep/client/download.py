@@ -9,14 +9,17 @@ from __future__ import annotations
 
 import errno
 import os
+import posixpath
 import re
 import stat
+import tarfile
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import IO, TYPE_CHECKING, TypeVar
+from types import SimpleNamespace
+from typing import IO, TYPE_CHECKING, TypeVar, cast
 
 import xxhash
 
@@ -32,6 +35,9 @@ T = TypeVar("T")
 
 PATIENCE_S = 120.0  # for a server that sends no new byte
 RETRY_S = 1.0
+# A request for each of many small files would take far longer than their bytes.
+SMALL_BYTES = 16 << 20
+FEW_FILES = 10
 
 
 def choose_files(
@@ -119,6 +125,83 @@ class FileDownloader:
     _done_bytes: int = 0
     _last_progress_at: float = 0.0
 
+    def fetch_all(self, file_by_target: dict[Path, File]) -> dict[Path, File]:
+        """Make each target a verified copy of its file, and return the files with their checksums.
+
+        Raises DownloadDamaged, OSError.
+        """
+        small = {
+            target: file for target, file in file_by_target.items() if file["bytes"] <= SMALL_BYTES
+        }
+        done = self._fetch_small(small) if len(small) > FEW_FILES else {}
+        return {
+            target: done.get(target) or self.fetch(file, target)
+            for target, file in file_by_target.items()
+        }
+
+    def _fetch_small(self, file_by_target: dict[Path, File]) -> dict[Path, File]:
+        """Fetch all but a few of the files as one tar, and return those that are done."""
+        top = posixpath.commonpath([file["path"] for file in file_by_target.values()])
+        files = {file["path"]: file for file in file_by_target.values()}
+        if any(file["xxh3"] is None for file in files.values()):
+            query = {"path": top, "max_bytes": SMALL_BYTES, "checksums": True, "limit": 50_000}
+            listed = self._retry_during_outage(
+                lambda: [*self.transport().iter_items(self.route, NO_READ_TIMEOUT, **query)]
+            )
+            files |= {file["path"]: file for file in listed}
+        done = {}
+        missing = {}  # the targets, by their file's path in the job
+        for target, old in file_by_target.items():
+            if self._count_copy(files[old["path"]], target):
+                done[target] = files[old["path"]]
+            else:
+                missing[old["path"]] = target
+        while len(missing) > FEW_FILES:
+            with suppress(ServerDown, tarfile.TarError):
+                for path, data in self._iter_tar(top):
+                    if path in missing and xxhash.xxh3_64_hexdigest(data) == files[path]["xxh3"]:
+                        self._store(data, missing[path])
+                        done[missing.pop(path)] = files[path]
+            if missing:  # a single download waits out an outage, or says what is wrong
+                path = next(iter(missing))
+                done[missing[path]] = self.fetch(files[path], missing[path])
+                del missing[path]
+        return done
+
+    def _iter_tar(self, top: str) -> Iterator[tuple[str, bytes]]:
+        """Yield the path and the content of each small file below ``top``."""
+        chunks = self.transport().download(
+            f"{self.route}/download", path=top, max_bytes=SMALL_BYTES
+        )
+        stream = cast("IO[bytes]", SimpleNamespace(read=lambda size: next(chunks, b"")))
+        with closing(chunks), tarfile.open(fileobj=stream, mode="r|", encoding="utf-8") as tar:
+            for member in tar:
+                if member.isfile() and (content := tar.extractfile(member)):
+                    yield posixpath.join(posixpath.dirname(top), member.name), content.read()
+
+    def _store(self, data: bytes, target: Path) -> None:
+        """Write a small file. It is not flushed to the disk, which would take longest of all."""
+
+        def fill(opened: IO[bytes]) -> bool:
+            opened.truncate(0)
+            opened.write(data)
+            opened.flush()
+            return True
+
+        with enter_target_folder(self.trusted_folder, target.parent) as folder_fd:
+            _replace(folder_fd, target, fill)
+        self._add_progress(len(data))
+
+    def _count_copy(self, file: File, target: Path) -> bool:
+        """Return whether ``target`` is an intact copy already, which counts as progress."""
+        if not os.path.lexists(target):
+            return False
+        with enter_target_folder(self.trusted_folder, target.parent) as folder_fd:
+            has_copy = _has_copy(folder_fd, _name_for_dir_fd(folder_fd, target), file)
+        if has_copy:
+            self._add_progress(file["bytes"])
+        return has_copy
+
     def fetch(self, file: File, target: Path) -> File:
         """Make ``target`` a verified copy of ``file``, and return ``file`` with its checksum.
 
@@ -128,14 +211,17 @@ class FileDownloader:
         # may take minutes.
         if file["xxh3"] is None:
             file = self._fetch_checksum(file["path"])
+        if self._count_copy(file, target):
+            return file
         # Work through a descriptor of the folder, so that no link that a job has planted can
         # redirect us.
         with enter_target_folder(self.trusted_folder, target.parent) as folder_fd:
-            if _has_copy(folder_fd, _name_for_dir_fd(folder_fd, target), file):
-                self._add_progress(file["bytes"])
-            else:
-                self._download(file, folder_fd, target)
-        return file
+            if _replace(folder_fd, target, lambda opened: self._complete_and_verify(file, opened)):
+                return file
+        raise DownloadDamaged(
+            f"{file['path']} does not match its checksum. If the job is writing it, try again; "
+            "otherwise, check storage"
+        )
 
     def _fetch_checksum(self, path: str) -> File:
         page = self._retry_during_outage(
@@ -147,33 +233,6 @@ class FileDownloader:
         if not files or files[0]["path"] != path:
             raise DownloadDamaged(f"the job has removed {path}. Run the download again")
         return files[0]
-
-    def _download(self, file: File, folder_fd: int | None, target: Path) -> None:
-        """Download into a hidden file, or continue one, and rename it to ``target`` if intact."""
-        # The hidden name depends only on the target, so that a later download finds the file and
-        # continues it.
-        name_hash = xxhash.xxh3_64_hexdigest(target.name.encode())
-        part = _name_for_dir_fd(folder_fd, target.with_name(f".keepstep-{name_hash}.part"))
-        with _open_file(folder_fd, part, "a+b") as opened:
-            is_locked = _lock(opened, target)
-            is_intact = self._complete_and_verify(file, opened)
-            # Only Windows gives us no lock, and it cannot rename an open file. Elsewhere, keep the
-            # file open, so that the lock lasts until the rename.
-            if not is_locked:
-                opened.close()
-            if is_intact:
-                os.replace(
-                    part,
-                    _name_for_dir_fd(folder_fd, target),
-                    src_dir_fd=folder_fd,
-                    dst_dir_fd=folder_fd,
-                )
-                return
-            os.unlink(part, dir_fd=folder_fd)
-        raise DownloadDamaged(
-            f"{file['path']} does not match its checksum. If the job is writing it, try again; "
-            "otherwise, check storage"
-        )
 
     def _complete_and_verify(self, file: File, opened: IO[bytes]) -> bool:
         """Add the missing bytes, and return whether the checksum matches."""
@@ -216,6 +275,27 @@ class FileDownloader:
                         nothing_listens=False,
                     ) from error
                 time.sleep(RETRY_S)
+
+
+def _replace(folder_fd: int | None, target: Path, fill: Callable[[IO[bytes]], bool]) -> bool:
+    """Let ``fill`` write a hidden file, or continue one. It becomes ``target`` if that succeeds."""
+    # The hidden name depends only on the target, so that a later download finds the file and
+    # continues it.
+    name_hash = xxhash.xxh3_64_hexdigest(target.name.encode())
+    part = _name_for_dir_fd(folder_fd, target.with_name(f".keepstep-{name_hash}.part"))
+    with _open_file(folder_fd, part, "a+b") as opened:
+        is_locked = _lock(opened, target)
+        is_intact = fill(opened)
+        # Only Windows gives us no lock, and it cannot rename an open file. Elsewhere, keep the
+        # file open, so that the lock lasts until the rename.
+        if not is_locked:
+            opened.close()
+        if is_intact:
+            name = _name_for_dir_fd(folder_fd, target)
+            os.replace(part, name, src_dir_fd=folder_fd, dst_dir_fd=folder_fd)
+        else:
+            os.unlink(part, dir_fd=folder_fd)
+    return is_intact
 
 
 def _lock(opened: IO[bytes], target: Path) -> bool:

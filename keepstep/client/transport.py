@@ -13,6 +13,7 @@ import time
 from collections.abc import Generator, Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import IO, Any
 from urllib.parse import quote, urlsplit
@@ -174,11 +175,14 @@ class HttpTransport:
         response = self._send("DELETE", path, tries=1, timeout=timeout, params=params)
         return _parse_json(response) if response.content else None
 
-    def iter_items(self, path: str, /, **params: Any) -> Iterator[Any]:
+    def iter_items(
+        self, path: str, timeout: httpx.Timeout | None = None, /, **params: Any
+    ) -> Iterator[Any]:
         """Yield all items of a paginated list, and fetch each page when it is needed."""
         cursor = None
+        get = partial(self.get_within, path, timeout) if timeout else partial(self.get, path)
         while True:
-            page = self.get(path, cursor=cursor, **params)
+            page = get(cursor=cursor, **params)
             yield from page["items"]
             cursor = page["next_cursor"]
             if cursor is None:
@@ -217,7 +221,7 @@ class HttpTransport:
         with self._stream(path, params=_drop_none_values(params)) as response:
             yield from response.iter_text()
 
-    def download(self, path: str, **params: Any) -> Generator[bytes]:
+    def download(self, path: str, /, **params: Any) -> Generator[bytes]:
         """Yield the body as it comes. Raises ServerDown where it breaks off."""
         params = _drop_none_values(params)
         with self._stream(path, params=params, timeout=NO_READ_TIMEOUT) as response:

@@ -51,7 +51,7 @@ from keepstep.run.step_plan import SnapshotStatus, StepPlan, plan_step
 from keepstep.run.stop import StopHandler, StopState
 from keepstep.run.training import TrainerOptions, Training
 from keepstep.state.saved_stages import SavedStage
-from keepstep.state.tree import StateError
+from keepstep.state.tree import StateError, without_gc
 from keepstep.system.compat import call_after_fork, leak
 
 _RESERVED_PART_NAMES = ("step", "source")
@@ -426,7 +426,7 @@ class Run:
         self.enter_trainer()
         caller = trainer.caller if trainer else None
         caller = caller or (find_caller() if self.config.shm else StageCaller())
-        with self._agent.phase(RankPhase.RESTORE):
+        with self._agent.phase(RankPhase.RESTORE), without_gc():
             with self.stages.begin(caller, parts, elastic, given_names) as (stage, saved):
                 if saved:  # an earlier release has saved a composite part without members
                     parts = {name: parts[name] for name in parts if name in saved.part_names}

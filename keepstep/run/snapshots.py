@@ -9,7 +9,6 @@ and keep memory alive that the script has freed.
 from __future__ import annotations
 
 import contextlib
-import gc
 import time
 from collections.abc import Iterator
 from functools import partial
@@ -47,7 +46,7 @@ from keepstep.snapshot.writing.admission import (
 from keepstep.snapshot.writing.slot_rule import is_behind
 from keepstep.snapshot.writing.writer import SnapshotWriter
 from keepstep.state.saved_stages import RankLocalState
-from keepstep.state.tree import CAPTURE_ERRORS, StateError
+from keepstep.state.tree import CAPTURE_ERRORS, StateError, without_gc
 
 INTERVAL = "snapshot_interval"  # name of the attached state
 SAVE_ERRORS = (*CAPTURE_ERRORS, PatchMismatch)  # what a state that cannot be saved may raise
@@ -59,22 +58,6 @@ NO_SLOT = (
 
 class _MemoryInUse(Exception):
     """The restored checkpoint takes memory that snapshots need. The agent will soon free it."""
-
-
-@contextlib.contextmanager
-def _without_gc() -> Iterator[None]:
-    """Pause the garbage collector.
-
-    A large state's tree has thousands of short-lived containers.
-    They would soon trigger a full collection, which takes far longer.
-    """
-    was_enabled = gc.isenabled()
-    gc.disable()
-    try:
-        yield
-    finally:
-        if was_enabled:
-            gc.enable()
 
 
 def describe_save_error(error: Exception) -> ProtectionReport:
@@ -211,7 +194,7 @@ class Snapshotter:
                     )
                 )
             if interval.auto:
-                self._agreement.post_interval(step, interval.decide())
+                self._agreement.post_interval(step, interval.decide(self.background.is_large))
         if interval.auto and is_decision_step(new_steps - LAG_STEPS):
             self._undecided_step = step - LAG_STEPS
         if self._undecided_step is not None:
@@ -387,7 +370,7 @@ class Snapshotter:
         self._drained_at_step = step
 
     @partial(STOPWATCH.timed, CHECKPOINT)
-    @_without_gc()
+    @without_gc()
     def _save_state(self, pin: bool, is_regular: bool, is_last: bool) -> None:
         """Start a copy into a slot in the background, or else copy the state now."""
         training = self._training

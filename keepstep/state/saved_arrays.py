@@ -12,6 +12,7 @@ import sys
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import nullcontext
 from dataclasses import dataclass, replace
 from typing import Any, NamedTuple, Protocol, runtime_checkable
 
@@ -152,9 +153,9 @@ class ReadBatch:
         target = target.detach() if is_torch_tensor(target) else target
         if not isinstance(array, SavedArray):
             target[...] = array[box]
-        elif not array.shape:  # read a scalar as one row
+        elif not box and 0 < array.spec.size <= CHUNK:
             everything = ArrayRange(array.spec.path, 0, array.spec.size)
-            read = _PendingRead(array, everything, within=(), target=target[None])
+            read = _PendingRead(array, everything, within=(), target=target)
             self._reads_by_holder[array.holder].append(read)
         elif math.prod(target.shape):
             self._add_in_chunks(array, target, box)
@@ -219,17 +220,20 @@ def _copy_into_target(read: _PendingRead, data: memoryview) -> None:
     The target may want only a part of each row: ``within`` has a slice for each further dimension.
     """
     array, _, within, target = read
-    shape = (-1, *array.shape[1:])
-    box = (slice(None), *within)
-    if array.spec.kind != "torch":
-        target[...] = sys.modules["numpy"].frombuffer(data, array.dtype).reshape(shape)[box]
+    is_torch = array.spec.kind == "torch"
+    library = sys.modules["torch" if is_torch else "numpy"]
+    source = library.frombuffer(data, dtype=array.dtype)
+    if within:
+        source = source.reshape(-1, *array.shape[1:])[(slice(None), *within)]
+    else:
+        source = source.reshape(target.shape)
+    if not is_torch:
+        target[...] = source
         return
-    torch = sys.modules["torch"]
-    source = torch.frombuffer(data, dtype=array.dtype).view(shape)[box]
     # A tensor that was created in inference mode can be written only in that mode.
-    with torch.inference_mode(target.is_inference()):
+    with library.inference_mode() if target.is_inference() else nullcontext():
         if target.is_cpu and target.element_size() == 1:  # torch cannot copy some of these types
-            target, source = target.view(torch.uint8), source.view(torch.uint8)
+            target, source = target.view(library.uint8), source.view(library.uint8)
         target.copy_(source)
 
 

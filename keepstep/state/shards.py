@@ -277,7 +277,11 @@ def read_box(reads: ReadBatch, node: dict[str, Any], wanted: ShardBox, target: A
     # After a resize, the pieces of all old ranks are made on demand. Make only those that we need.
     if isinstance(node["pieces"], DistributedPieces):
         node = {"pieces": node["pieces"].find_overlapping(wanted)}
-    for copy in plan_copies(wanted, list_boxes(node)):
+    boxes = list_boxes(node)
+    if boxes == [wanted]:  # as always without a resize
+        reads.add(node["pieces"][0][1], target)
+        return target
+    for copy in plan_copies(wanted, boxes):
         _, piece = node["pieces"][copy.piece]
         # With the ellipsis, the result is a view even if the target has no dimensions.
         reads.add(piece, target[(*copy.target, ...)], copy.source)

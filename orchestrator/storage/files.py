@@ -9,10 +9,9 @@ storage, the nodes copy them as versions, and list those in indexes.
 
 import posixpath
 import stat
-import tarfile
 from collections.abc import Generator, Iterable, Iterator
 from dataclasses import dataclass
-from itertools import islice
+from itertools import batched, chain, groupby, islice
 
 import xxhash
 
@@ -20,17 +19,18 @@ from keepstep.common.secret_files import is_secret_file
 from keepstep.common.validation import is_plain_path
 from keepstep.state.tree import StateError
 from orchestrator.errors import NotFoundError, RefusedError
-from orchestrator.storage.tar_stream import ArchiveStream
+from orchestrator.storage.tar_stream import ArchiveStream, stream_tar
 from workers.files import mirror, outputs
 from workers.files.tree import GIT_FOLDER, MAX_DEPTH, SCRIPT_TOPS, is_below, locate_file, walk_files
-from workers.storage.folders import LocalFolder, Untrusted, open_folder
+from workers.storage.folders import LocalFolder, RemoteFolder, Untrusted, open_folder
 from workers.system.memory_budget import ListTooLarge, MemoryBudget
 
 CHUNK_BYTES = 1 << 20
+SMALL = 64 << 10  # bytes
+SMALL_PER_BATCH = 50
 MAX_LISTED = 200_000
 INDEXES_BYTES = 64 << 20  # enough for MAX_LISTED files
 LIST_BYTES = 80 << 20  # of memory; enough for MAX_LISTED paths of 190 characters
-END_OF_TAR = bytes(2 * tarfile.BLOCKSIZE)
 
 
 @dataclass(frozen=True)
@@ -169,26 +169,30 @@ class JobFileReader:
 
         ``now``: their date, in Unix seconds.
         """
-        parent_prefix = folder.removesuffix(posixpath.basename(folder))
+        contents = self._iter_contents(files)
+        members = [
+            (file.path[len(folder) + 1 :], file.bytes, chain.from_iterable(islice(contents, 1)))
+            for file in files
+        ]
+        return stream_tar(posixpath.basename(folder), members, now)
 
-        def header(file: JobFileEntry) -> bytes:
-            entry = tarfile.TarInfo(file.path.removeprefix(parent_prefix))
-            entry.size = file.bytes
-            entry.mtime = int(now)
-            return entry.tobuf(tarfile.GNU_FORMAT, "utf-8")
+    def _iter_contents(self, files: list[JobFileEntry]) -> Iterator[Iterable[bytes]]:
+        """Yield the verified chunks of each file.
 
-        def padding(file: JobFileEntry) -> bytes:
-            return bytes(-file.bytes % tarfile.BLOCKSIZE)
-
-        def chunks() -> Generator[bytes]:
-            for file in files:
-                yield header(file)
-                yield from self.read(file, 0, file.bytes, verify=True)
-                yield padding(file)
-            yield END_OF_TAR
-
-        size = sum(len(header(file)) + file.bytes + len(padding(file)) for file in files)
-        return ArchiveStream(size + len(END_OF_TAR), chunks())
+        Entering a folder takes longer than reading a small file, so such neighbors share that.
+        """
+        groups = groupby(
+            files, lambda file: (posixpath.dirname(file.stored_at), file.bytes < SMALL)
+        )
+        for (parent, are_small), neighbors in groups:
+            folder = self._root.child(parent)
+            if not (are_small and isinstance(folder, LocalFolder)):
+                yield from (self.read(file, 0, file.bytes, verify=True) for file in neighbors)
+                continue
+            for batch in batched(neighbors, SMALL_PER_BATCH, strict=False):
+                with folder.held() as held:  # never across a yield, after which the thread changes
+                    contents = [[*self._read_in(held, file, 0, file.bytes, True)] for file in batch]
+                yield from contents
 
     def check(self, file: JobFileEntry) -> None:
         """Raise RefusedError ``files_damaged`` if a file cannot be downloaded.
@@ -220,9 +224,19 @@ class JobFileReader:
         With ``verify``, the range must be the whole file. If its checksum is wrong, OSError is
         raised instead of the last chunk, so the caller never gets a damaged file in full.
         """
-        folder, name = locate_file(self._root, file.stored_at)
+        folder, _ = locate_file(self._root, file.stored_at)
+        return self._read_in(folder, file, start, end, verify)
+
+    def _read_in(
+        self,
+        folder: LocalFolder | RemoteFolder,
+        file: JobFileEntry,
+        start: int,
+        end: int,
+        verify: bool,
+    ) -> Generator[bytes]:
         digest = xxhash.xxh3_64()
-        with folder.open(name) as opened:
+        with folder.open(posixpath.basename(file.stored_at)) as opened:
             opened.seek(start)
             while start < end:
                 chunk = opened.read(min(CHUNK_BYTES, end - start))

@@ -66,8 +66,10 @@ def _convert_to_points(series: SeriesArray) -> list[MetricPoint]:
     )
     # Take the columns of values, from the mean on, at the precision in which they were stored.
     stored = series[:, MEAN:COUNT].T.astype(np.float32)
-    # Through text, so that 0.1 does not become 0.10000000149.
-    values = stored.astype(bytes).astype(float).astype(object)
+    # Through text, so that 0.1 does not become 0.10000000149. That is slow, and the point of a
+    # single step has the same value three times.
+    distinct, places = np.unique(stored.view(np.uint32), return_inverse=True)
+    values = distinct.view(np.float32).astype(bytes).astype(float).astype(object)[places]
     values[~np.isfinite(stored)] = None
     return list(
         zip(series[:, STEP].astype(int).tolist(), times.tolist(), *values.tolist(), strict=True)

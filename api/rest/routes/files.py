@@ -21,6 +21,7 @@ router = APIRouter(
     tags=["files"],
     responses=error_responses(404, 409, 422),
 )
+LARGEST = 2**53 - 1
 DownloadPath = Annotated[
     str,
     Query(
@@ -37,13 +38,19 @@ PathPrefixParam = Annotated[
     ),
 ]
 FileLimitParam = Annotated[
-    int, Query(ge=1, le=5000, description="Maximum number of items per page, 1 to 5000.")
+    int, Query(ge=1, le=50_000, description="Maximum number of items per page, 1 to 50000.")
 ]
 FileCursorParam = Annotated[
     str | None,
     Query(
         max_length=40_000,
         description="`next_cursor` from the previous page, at most 40000 characters.",
+    ),
+]
+MaxBytesParam = Annotated[
+    int,
+    Query(
+        ge=0, le=LARGEST, description="Leave out a folder's files above this size, 0 to 2^53 - 1."
     ),
 ]
 RANGE = re.compile(r"bytes=(\d{1,18})-(\d{1,18})?")
@@ -57,6 +64,7 @@ async def list_files(
     path: PathPrefixParam = "",
     limit: FileLimitParam = 50,
     cursor: FileCursorParam = None,
+    max_bytes: MaxBytesParam = LARGEST,
     checksums: Annotated[
         bool,
         Query(
@@ -74,7 +82,9 @@ async def list_files(
     last_listed_path = _decode_cursor(cursor)
     source = await STORAGE.run_with_timeout(lambda: use_cases.files_of(use_cases.jobs.job(ref)))
     all_files = await STORAGE.run_with_timeout(source.list_files_below, path)
-    remaining = [file for file in all_files if file.path > last_listed_path]
+    remaining = [
+        file for file in all_files if file.path > last_listed_path and file.bytes <= max_bytes
+    ]
     items = []
     for file in remaining[:limit]:
         xxh3 = file.xxh3
@@ -122,6 +132,7 @@ async def download_file(
     request: Request,
     ref: JobRefParam,
     path: DownloadPath,
+    max_bytes: MaxBytesParam = LARGEST,
     wanted: Annotated[
         str,
         Header(
@@ -150,6 +161,7 @@ async def download_file(
     # ``find`` returns the file at this path, or else the files below it.
     is_folder = file.path != path
     if is_folder:
+        entries = [entry for entry in entries if entry.bytes <= max_bytes]
         archive = await STORAGE.run_with_timeout(
             source.pack_folder, path, entries, use_cases.clock.now()
         )

@@ -7,6 +7,7 @@ import random
 import tarfile
 import tracemalloc
 from pathlib import Path
+from unittest.mock import patch
 
 import httpx
 import pytest
@@ -42,6 +43,33 @@ def test_an_output_a_path_or_all_outputs_are_downloaded(server: Running, tmp_pat
     assert [file["path"] for file in first["items"] + rest["items"]] == [
         f"{top}/{n}" for top in ("outputs/model", "work/out") for n in FILES
     ]
+
+
+MANY = FILES | {f"samples/{number}.txt": b"sample %d" % number for number in range(30)}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("what", ["model", "work/out"])
+def test_many_small_files_are_downloaded_together(server: Running, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, what: str) -> None:
+    files = MANY | {"large.bin": b"x" * 101}
+    monkeypatch.setattr(download, "SMALL_BYTES", 100)
+    job, progress = job_with_outputs(server, files).name, []
+
+    with patch.object(download.FileDownloader, "fetch", autospec=True, side_effect=download.FileDownloader.fetch) as fetch_alone:
+        Client().download(job, what, tmp_path / "copy", lambda *done_and_total: progress.append(done_and_total))
+
+    assert read_tree(tmp_path / "copy") == files
+    assert [call.args[2].name for call in fetch_alone.call_args_list] == ["large.bin"]
+    assert progress[-1] == (sum(map(len, files.values())),) * 2
+
+
+@pytest.mark.slow
+def test_a_damaged_one_of_many_files_is_named(server: Running, tmp_path: Path) -> None:
+    home = job_with_outputs(server, MANY)
+    (home / "outputs/model/config.json").write_bytes(b"[]")
+
+    assert "config.json does not match its checksum" in keepstep("download", home.name, "model", "-o", str(tmp_path / "copy")).stderr
+    assert not (tmp_path / "copy/config.json").exists()
 
 
 def test_a_folder_comes_as_one_tar_without_links(server: Running) -> None:

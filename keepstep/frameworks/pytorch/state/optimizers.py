@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import nullcontext
 from dataclasses import replace
+from functools import cached_property
 from typing import Any
 
 import torch
@@ -66,6 +67,17 @@ def _has_whole_state(optimizer: Optimizer) -> bool:
     )
 
 
+class _ParameterIds(list[Any]):
+    """A group's ids. torch searches them for each tensor, which takes quadratic time in a list."""
+
+    @cached_property
+    def _members(self) -> frozenset[Any]:
+        return frozenset(self)
+
+    def __contains__(self, param_id: object) -> bool:
+        return param_id in self._members
+
+
 def load_optimizer(
     optimizer: torch.optim.Optimizer, state: dict[str, Any], replaced: Collection[str] = ()
 ) -> None:
@@ -84,7 +96,7 @@ def load_optimizer(
     params = list_parameters(optimizer)
     param_states = _read_parameter_states(optimizer, state["state"], param_ids, params, replaced)
     groups = [
-        _adapt_group(saved, live)
+        _adapt_group(saved, live) | {"params": _ParameterIds(saved["params"])}
         for saved, live in zip(state["param_groups"], optimizer.param_groups, strict=False)
     ]
     groups += state["param_groups"][len(groups) :]  # torch reports it if there are too many

@@ -192,6 +192,11 @@ def read_into(reads: ReadBatch, path: str, value: Any, live: Any) -> bool:
     Otherwise return False, and the caller needs ``fit_layout``. Raises StateError naming the
     tensor.
     """
+    if isinstance(value, SavedArray) and type(live) in PLAIN_TENSOR_TYPES:  # no shards to match
+        fits = live.shape == value.shape and value.can_fill(live)
+        if fits:
+            reads.add(value, live)
+        return fits
     node = _make_single_shard_node(value) if isinstance(value, SavedArray) else value
     if not is_sharded_node(node) or not isinstance(live, torch.Tensor):
         return False
