@@ -94,14 +94,13 @@ def time_results(bench: Bench, scale: int) -> None:
             f"{PLAIN}`tar`, there and back": lambda: bench.shell("tar c copied | tar x -C unpacked"),
         },
     )
-    bench.time("list the job's files", {"CLI": partial(bench.cli, "job", "files", name), "page": partial(bench.get, f"{page}/files")})
+    bench.time("list the job's files", {"CLI": partial(bench.cli, "job", "files", name), "first page": partial(bench.get, f"{page}/files")})
     bench.time(
         f"read a log of {LOG_LINES:,} lines",
         {
             "CLI": partial(bench.cli, "logs", name),
             "REST": partial(bench.get, f"{rest}/logs"),
             "client": partial(bench.client.logs, name),
-            "page": partial(bench.get, f"{page}/logs"),
         },
     )
     bench.time(
@@ -147,7 +146,11 @@ def time_lists(bench: Bench, scale: int) -> None:
         bench.http.post("/api/v1/jobs", json=spec).raise_for_status()
     bench.time(
         f"list {JOBS} waiting jobs",
-        {"CLI": partial(bench.cli, "ls"), "client": partial(bench.client.list, limit=JOBS * scale), "page": partial(bench.get, "/jobs")},
+        {
+            "CLI": partial(bench.cli, "ls"),
+            "client": partial(bench.client.list, limit=JOBS * scale),
+            "first page": partial(bench.get, "/jobs"),
+        },
     )
     bench.time("show the status", {"CLI": partial(bench.cli, "status"), "REST": partial(bench.get, "/api/v1/status")})
     bench.time("show the usage", {"CLI": partial(bench.cli, "usage"), "page": partial(bench.get, "/usage")})

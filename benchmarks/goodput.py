@@ -120,6 +120,15 @@ def await_phase(job: Job, due_at: float, phase: float) -> None:
     time.sleep(max(0.0, saved_at + phase * measure_save_period_s(job.steps()) - time.time()))
 
 
+def spread_phases(kills: int) -> list[float]:
+    """Return evenly spread shares of the time between two saves, of which ranks and nodes get like ones.
+
+    The dear ones come first, when KeepStep has not shortened its interval yet. So the order does not favor it.
+    """
+    middle = kills // 2
+    return [(index + 0.5) / kills for index in (*range(middle, kills), *reversed(range(middle)))]
+
+
 def run_with_kills(system: System, every_s: float, kills: int) -> tuple[list[Step], list[float]]:
     """Return all steps of rank 0, and the times of the kills. If the system has a free node, every second kill hits a whole node."""
     killed_at: list[float] = []
@@ -131,11 +140,11 @@ def run_with_kills(system: System, every_s: float, kills: int) -> tuple[list[Ste
             warm_up = await_steps(job, WARM_UP_STEPS)
             if not isinstance(system, KeepStep):
                 set_interval(work, choose_interval(warm_up, every_s))
-            for number in range(kills):
+            for number, phase in enumerate(spread_phases(kills)):
                 keeps_node = number % 2 == 0
                 if job.repair and keeps_node:  # early, so that the free node is idle when it is needed
                     job.repair()
-                await_phase(job, warm_up[-1].at + (number + 1 - AFTERMATH) * every_s, (number + 0.5) / kills)
+                await_phase(job, warm_up[-1].at + (number + 1 - AFTERMATH) * every_s, phase)
                 killed_at.append(job.kill_last_rank(keeps_node))
                 recovery = wait_for(lambda: cost(job.steps(), killed_at[-1]), COME_BACK_S + every_s, "a new step", POLL_S)
                 print(f"  a new step {recovery.seconds:.1f} s after the kill, and {recovery.again} repeated ones", flush=True)

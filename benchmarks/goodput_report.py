@@ -1,7 +1,7 @@
 """Turns the samples of ``goodput.py`` into the first table and the chart of docs/benchmarks.md."""
 
 import math
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from statistics import fmean, variance
@@ -38,15 +38,16 @@ class Loss:
         return sum(self.parts_s)
 
     @property
-    def error_s(self) -> float:
-        """The standard error of ``total_s``, from the kills' scatter and the drift between the bare runs.
-
-        It is on the safe side, because we vary the repeated work on purpose.
-        """
+    def scatter_s2(self) -> float:
+        """The variance of ``total_s`` between kills. That includes the repeated work, which we vary on purpose."""
         before, after = self.steady_s[::2], self.steady_s[1::2]
         totals = [(a + b) / 2 + sum(rest) for a, b, *rest in zip(before, after, self.repeated_s, self.restart_s, strict=True)]
-        drift_s = (fmean(before) - fmean(after)) / 2
-        return math.sqrt(variance(totals) / len(totals) + drift_s**2)
+        return variance(totals) / len(totals)
+
+    @property
+    def drift_s2(self) -> float:
+        """The variance of ``total_s`` that comes from the machine's speed, judged by only its two bare runs."""
+        return ((fmean(self.steady_s[::2]) - fmean(self.steady_s[1::2])) / 2) ** 2
 
 
 type Results = Mapping[int, Mapping[str, Loss]]  # by the number of nodes, and by system
@@ -60,12 +61,13 @@ def format_table(results: Results, every_s: float) -> str:
     """Return Markdown with a row for each run."""
     header = ["", "", "goodput", "time lost per kill", *COLORS, "saves every", "KeepStep loses (95 % interval)"]
     lines = [f"| {' | '.join(header)} |", "|---" * len(header) + "|"]
+    drifts_s2 = [loss.drift_s2 for losses in results.values() for loss in losses.values()]
     for nodes, losses in results.items():
         for name, loss in losses.items():
             cells = [SETTINGS[nodes], name, f"{100 * (1 - loss.total_s / every_s):.1f} %"]
             cells += [f"{seconds:.1f} s" for seconds in (loss.total_s, *loss.parts_s)]
             cells.append(f"{loss.save_steps:.0f} steps")
-            cells.append(_format_ratio(losses[OURS], loss) if name != OURS and OURS in losses else "")
+            cells.append(_format_ratio(losses[OURS], loss, drifts_s2) if name != OURS and OURS in losses else "")
             lines.append(f"| {' | '.join(cells)} |")
     if bare_s := [seconds for losses in results.values() for loss in losses.values() for seconds in loss.bare_step_s]:
         lines += [
@@ -75,10 +77,15 @@ def format_table(results: Results, every_s: float) -> str:
     return "\n".join(lines)
 
 
-def _format_ratio(ours: Loss, rival: Loss) -> str:
+def _format_ratio(ours: Loss, rival: Loss, drifts_s2: Sequence[float]) -> str:
+    """Return the ratio with Welch's interval. ``drifts_s2`` has the drift of each run, of which all count for both."""
     ratio = ours.total_s / rival.total_s
-    relative_error = math.hypot(ours.error_s / ours.total_s, rival.error_s / rival.total_s)
-    factor = math.exp(relative_error * student_t(len(ours.restart_s) + len(rival.restart_s) - 2))
+    # The parts of the variance of the ratio's logarithm, each with its degrees of freedom.
+    parts = [(loss.scatter_s2 / loss.total_s**2, len(loss.restart_s) - 1) for loss in (ours, rival)]
+    parts.append((fmean(drifts_s2) * (ours.total_s**-2 + rival.total_s**-2), len(drifts_s2)))
+    total = sum(part for part, _ in parts)
+    degrees = total**2 / sum(part**2 / freedom for part, freedom in parts)
+    factor = math.exp(math.sqrt(total) * student_t(round(degrees)))
     return f"{ratio:.2f} times as much ({ratio / factor:.2f} to {ratio * factor:.2f})"
 
 

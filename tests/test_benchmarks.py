@@ -84,8 +84,8 @@ def test_only_the_generated_table_of_the_page_is_renewed(goodput: ModuleType, mo
     rival = report.Loss(steady_s=[10] * 4, repeated_s=[3, 7], restart_s=[5, 5], bare_step_s=[1.0, 1.0], save_steps=20)
     report.renew_page(report.format_table({1: {"KeepStep": ours, "torchrun": rival}}, 100))
     new = report.PAGE.read_text()
-    # The rival's 20 s have a standard error of a tenth, and t is 4.303.
-    assert "| 80.0 % | 20.0 s | 10.0 s | 5.0 s | 5.0 s | 20 steps | 0.40 times as much (0.26 to 0.62)" in new
+    # The rival's 20 s have a standard error of a tenth, and t is 12.706.
+    assert "| 80.0 % | 20.0 s | 10.0 s | 5.0 s | 5.0 s | 20 steps | 0.40 times as much (0.11 to 1.43)" in new
     assert (new.split(report.BEGIN)[0], new.split(report.END)[1]) == (old.split(report.BEGIN)[0], old.split(report.END)[1])
 
 

@@ -14,7 +14,7 @@ import re
 import stat
 import tarfile
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -36,7 +36,7 @@ T = TypeVar("T")
 PATIENCE_S = 120.0  # for a server that sends no new byte
 RETRY_S = 1.0
 # A request for each of many small files would take far longer than their bytes.
-SMALL_BYTES = 16 << 20
+SMALL_BYTES = 4 << 20
 FEW_FILES = 10
 
 
@@ -140,7 +140,7 @@ class FileDownloader:
         }
 
     def _fetch_small(self, file_by_target: dict[Path, File]) -> dict[Path, File]:
-        """Fetch all but a few of the files as one tar, and return those that are done."""
+        """Fetch the files as one tar, as far as that is faster, and return those that are done."""
         top = posixpath.commonpath([file["path"] for file in file_by_target.values()])
         files = {file["path"]: file for file in file_by_target.values()}
         if any(file["xxh3"] is None for file in files.values()):
@@ -156,22 +156,25 @@ class FileDownloader:
                 done[target] = files[old["path"]]
             else:
                 missing[old["path"]] = target
-        while len(missing) > FEW_FILES:
+        while _is_worth_a_tar(files, missing):
+            last = max(missing)
             with suppress(ServerDown, tarfile.TarError):
-                for path, data in self._iter_tar(top):
+                for path, data in self._iter_tar(top, start_at=min(missing)):
                     if path in missing and xxhash.xxh3_64_hexdigest(data) == files[path]["xxh3"]:
                         self._store(data, missing[path])
                         done[missing.pop(path)] = files[path]
-            if missing:  # a single download waits out an outage, or says what is wrong
-                path = next(iter(missing))
-                done[missing[path]] = self.fetch(files[path], missing[path])
-                del missing[path]
+                    if path >= last:
+                        break
+                break  # the job has changed the files that are still missing
+            # A single download waits out an outage, or says what is wrong.
+            target = missing.pop(min(missing))
+            done[target] = self.fetch(file_by_target[target], target)
         return done
 
-    def _iter_tar(self, top: str) -> Iterator[tuple[str, bytes]]:
+    def _iter_tar(self, top: str, start_at: str) -> Iterator[tuple[str, bytes]]:
         """Yield the path and the content of each small file below ``top``."""
         chunks = self.transport().download(
-            f"{self.route}/download", path=top, max_bytes=SMALL_BYTES
+            f"{self.route}/download", path=top, max_bytes=SMALL_BYTES, start_at=start_at
         )
         stream = cast("IO[bytes]", SimpleNamespace(read=lambda size: next(chunks, b"")))
         with closing(chunks), tarfile.open(fileobj=stream, mode="r|", encoding="utf-8") as tar:
@@ -275,6 +278,15 @@ class FileDownloader:
                         nothing_listens=False,
                     ) from error
                 time.sleep(RETRY_S)
+
+
+def _is_worth_a_tar(files: dict[str, File], missing: Collection[str]) -> bool:
+    """Return whether a request for each missing file costs more than the others between them."""
+    if len(missing) <= FEW_FILES:
+        return False
+    first, last = min(missing), max(missing)
+    between = (file for path, file in files.items() if first < path < last and path not in missing)
+    return sum(file["bytes"] for file in between) < len(missing) * SMALL_BYTES
 
 
 def _replace(folder_fd: int | None, target: Path, fill: Callable[[IO[bytes]], bool]) -> bool:

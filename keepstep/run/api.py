@@ -51,8 +51,9 @@ from keepstep.run.step_plan import SnapshotStatus, StepPlan, plan_step
 from keepstep.run.stop import StopHandler, StopState
 from keepstep.run.training import TrainerOptions, Training
 from keepstep.state.saved_stages import SavedStage
-from keepstep.state.tree import StateError, without_gc
+from keepstep.state.tree import StateError
 from keepstep.system.compat import call_after_fork, leak
+from keepstep.system.gc_pause import without_gc
 
 _RESERVED_PART_NAMES = ("step", "source")
 LAST_STEP_CHANGED = (

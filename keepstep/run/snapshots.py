@@ -46,7 +46,8 @@ from keepstep.snapshot.writing.admission import (
 from keepstep.snapshot.writing.slot_rule import is_behind
 from keepstep.snapshot.writing.writer import SnapshotWriter
 from keepstep.state.saved_stages import RankLocalState
-from keepstep.state.tree import CAPTURE_ERRORS, StateError, without_gc
+from keepstep.state.tree import CAPTURE_ERRORS, StateError
+from keepstep.system.gc_pause import without_gc
 
 INTERVAL = "snapshot_interval"  # name of the attached state
 SAVE_ERRORS = (*CAPTURE_ERRORS, PatchMismatch)  # what a state that cannot be saved may raise

@@ -15,15 +15,13 @@ In a skeleton, a JSON list or scalar stands for itself. Any other node is a dict
 
 from __future__ import annotations
 
-import gc
 import json
 import math
 import re
 import sys
 from base64 import b64decode, b64encode
 from collections import Counter, OrderedDict
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
@@ -414,19 +412,3 @@ def _native_name(name: str) -> str:
 
     dtype = np.dtype(name)
     return str(dtype.name) if dtype.isnative else name
-
-
-@contextmanager
-def without_gc() -> Iterator[None]:
-    """Pause the garbage collector.
-
-    A large state's tree has thousands of short-lived containers.
-    They would soon trigger a full collection, which takes far longer.
-    """
-    was_enabled = gc.isenabled()
-    gc.disable()
-    try:
-        yield
-    finally:
-        if was_enabled:
-            gc.enable()

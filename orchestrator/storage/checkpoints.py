@@ -55,6 +55,7 @@ def _describe_manifest(folder: LocalFolder | RemoteFolder, size: int) -> FileEnt
 
 
 READERS = 4
+MEASURING_S = 120.0  # a storage that hangs must not hold up the jobs of others for long
 LISTING_S = 10.0  # the control loop waits for it when jobs end
 
 
@@ -189,7 +190,7 @@ class StoredCheckpoints:
                 self._require_home()
             return sizes.measure_folder(folder)
 
-        return self._call_storage(measure, self._measurements)
+        return self._call_storage(measure, self._measurements, limit_s=MEASURING_S)
 
     def remove_folder(self, url: str) -> None:
         """Remove a job's folder with its checkpoints, logs and working directory, if it exists."""

@@ -3,7 +3,6 @@
 import tarfile
 import time
 from collections.abc import Generator, Iterable, Sequence
-from itertools import chain
 from typing import NamedTuple
 
 TarMember = tuple[str, int, Iterable[bytes | memoryview]]  # its name, size in bytes, and content
@@ -34,15 +33,28 @@ def stream_tar(folder: str, members: Sequence[TarMember], modified_at: float) ->
     trailer_bytes = 2 * block + -(content_bytes + 2 * block) % tarfile.RECORDSIZE
 
     def generate_chunks() -> Generator[bytes]:
-        pending: list[bytes] = []
-        pending_bytes, sent_at = 0, time.monotonic()
         for name, size, chunks in members:
-            for chunk in chain([header(name, size)], map(bytes, chunks), [bytes(-size % block)]):
-                pending.append(chunk)
-                pending_bytes += len(chunk)
-                if pending_bytes >= JOINED_BYTES or time.monotonic() - sent_at > JOINED_S:
-                    yield b"".join(pending)
-                    pending, pending_bytes, sent_at = [], 0, time.monotonic()
-        yield b"".join([*pending, bytes(trailer_bytes)])
+            yield header(name, size)
+            yield from map(bytes, chunks)
+            yield bytes(-size % block)
+        yield bytes(trailer_bytes)
 
-    return ArchiveStream(content_bytes + trailer_bytes, generate_chunks())
+    return ArchiveStream(content_bytes + trailer_bytes, _join_small(generate_chunks()))
+
+
+def _join_small(chunks: Generator[bytes]) -> Generator[bytes]:
+    pending: list[bytes] = []
+    pending_bytes, sent_at = 0, time.monotonic()
+    try:
+        for chunk in chunks:
+            pending.append(chunk)
+            pending_bytes += len(chunk)
+            if pending_bytes >= JOINED_BYTES or time.monotonic() - sent_at > JOINED_S:
+                yield b"".join(pending)
+                pending, pending_bytes, sent_at = [], 0, time.monotonic()
+    except OSError:
+        yield b"".join(pending)  # the files before a damaged one are good
+        raise
+    finally:
+        chunks.close()
+    yield b"".join(pending)

@@ -42,6 +42,7 @@ from workers.storage.records import FolderOwner, check_ownership
 FOLDER = "outputs"
 MANIFEST_BYTES = 64 << 20
 MAX_FILES = 100_000
+FEW_FILES = 50
 SMALL_BYTES = 256 << 10
 BATCH_FILES = 100
 
@@ -95,10 +96,12 @@ def store_outputs(spec: GroupSpec, generation: int, home: Path, tick: TickCallba
         outputs_folder.child(name).remove_all()
         target = outputs_folder.child(name)
         stored = []
-        for copies in _plan_batches(output, spec.outputs[name]):
-            stored += _copy_batch(LocalFolder(home, home), target, tick, copies)
+        # Flushing the whole file system also waits for other jobs' data, so it must be worth that.
+        has_many = len(output.files) > FEW_FILES
+        for copies in _plan_batches(output, spec.outputs[name], has_many):
+            stored += _copy_batch(LocalFolder(home, home), target, tick, copies, has_many)
         stored.sort(key=lambda file: file.path)
-        if stored:
+        if has_many:
             target.sync()
         tick()
         check_ownership(spec.storage_url, owner)
@@ -114,13 +117,13 @@ class _FileCopy(NamedTuple):
     info: os.stat_result
 
 
-def _plan_batches(output: OutputListing, top: str) -> Iterator[Sequence[_FileCopy]]:
-    """Yield each large file alone, and small files with the same source and target folders."""
+def _plan_batches(output: OutputListing, top: str, has_many: bool) -> Iterator[Sequence[_FileCopy]]:
+    """Yield each file alone, except many small ones with the same source and target folders."""
     small_by_folders = defaultdict[tuple[str, str], list[_FileCopy]](list)
     for path, (source, info) in output.files.items():
         # If the output is a single file, nothing follows its path, so we use its name.
         copy = _FileCopy(source, path[len(top) + 1 :] or os.path.basename(path), info)
-        if info.st_size > SMALL_BYTES:
+        if info.st_size > SMALL_BYTES or not has_many:
             yield [copy]
         else:
             small_by_folders[os.path.dirname(source), os.path.dirname(copy.target)].append(copy)
@@ -133,10 +136,11 @@ def _copy_batch(
     output: LocalFolder | RemoteFolder,
     tick: TickCallback,
     copies: Sequence[_FileCopy],
+    has_many: bool,
 ) -> list[OutputFile]:
     first = copies[0]
     target, base = locate_file(output, first.target)
-    if first.info.st_size > SMALL_BYTES:
+    if first.info.st_size > SMALL_BYTES or not has_many:
         chunks = read_unchanged(home, first.source, first.info, tick)
         return [OutputFile(first.target, *target.write(base, chunks))]
     with locate_file(home, first.source)[0].held() as source:

@@ -53,6 +53,13 @@ MaxBytesParam = Annotated[
         ge=0, le=LARGEST, description="Leave out a folder's files above this size, 0 to 2^53 - 1."
     ),
 ]
+StartParam = Annotated[
+    str,
+    Query(
+        max_length=4096,
+        description="Continue a folder's tar with the file at this path; at most 4096 characters.",
+    ),
+]
 RANGE = re.compile(r"bytes=(\d{1,18})-(\d{1,18})?")
 STORAGE = threads.Lane("files")
 
@@ -133,6 +140,7 @@ async def download_file(
     ref: JobRefParam,
     path: DownloadPath,
     max_bytes: MaxBytesParam = LARGEST,
+    start_at: StartParam = "",
     wanted: Annotated[
         str,
         Header(
@@ -161,7 +169,9 @@ async def download_file(
     # ``find`` returns the file at this path, or else the files below it.
     is_folder = file.path != path
     if is_folder:
-        entries = [entry for entry in entries if entry.bytes <= max_bytes]
+        entries = [
+            entry for entry in entries if entry.bytes <= max_bytes and entry.path >= start_at
+        ]
         archive = await STORAGE.run_with_timeout(
             source.pack_folder, path, entries, use_cases.clock.now()
         )

@@ -108,7 +108,7 @@ LabelsOption = Annotated[
     ),
 ]
 ProjectOption = Annotated[
-    str | None, typer.Option(help="With --label: only the jobs of this project.")
+    str | None, typer.Option(help="If you choose several jobs: only those of this project.")
 ]
 
 
@@ -565,6 +565,11 @@ def get(
     else:
         job_id = details["id"]
         incidents = client.incidents(job_id) if details["restarts"] else ()
+        if details["state"] in FINAL and details["checkpoint_step"] is not None:
+            # A user may have deleted the newest one.
+            steps = [each["step"] for each in client.checkpoints(job_id) if not each["ruined"]]
+            kept = [step for step in steps if step <= details["checkpoint_step"]]
+            details["checkpoint_step"] = max(kept, default=None)
         show.print_facts(
             list_job_facts(details, client.ranks(job_id), client.ledger(job_id), incidents)
         )

@@ -13,11 +13,12 @@ from keepstep.cli.commands.jobs import LabelsOption, ProjectOption, print_affect
 from keepstep.cli.commands.options import AsJson, ReasonOption, StateDir, connect
 from keepstep.client.client import FINAL, Client
 from keepstep.client.errors import ApiError, BadInput
-from keepstep.common.formatting import format_bytes, format_quantity
+from keepstep.common.formatting import format_bytes, format_names, format_quantity
 
 if TYPE_CHECKING:
     from keepstep.schemas import JobStorage, StorageReport, StoredBytes
 
+STAYING = "A pin, or another job that needs the data, prevents a deletion."
 _MUST_STAY = (403, 409)  # the statuses that concern only one job
 
 
@@ -93,9 +94,12 @@ def delete(
         raise BadInput("--user and --project need a name; leave them out to choose among all jobs")
     client = connect(state_dir, reason, job)
     if job is not None and not dry_run:
-        (client.delete_checkpoints if checkpoints else client.delete)(job)
-        text = f"deleted the checkpoints of {job} that are not pinned" if checkpoints else None
-        show.print_result({"deleted": job}, text or f"deleted {job}", as_json)
+        if checkpoints:
+            client.delete_checkpoints(job)
+            show.print_done(f"deleted the checkpoints of {job} that are not pinned", as_json)
+        else:
+            client.delete(job)
+            show.print_result({"deleted": job}, f"deleted {job}", as_json)
         return
     if not (has_filter or checkpoints or dry_run):
         print_affected_jobs(client.delete_all(labels or (), project), "deleted", as_json)
@@ -109,9 +113,14 @@ def delete(
         older_than_days=older_than_days or 0,  # which leaves out active jobs
         limit=sys.maxsize,
     )["items"]
+    projects = sorted({each["project"] for each in chosen})
+    if labels and len(projects) > 1:
+        raise BadInput(f"must choose one of {format_names(projects)}", field="--project")
+    if checkpoints:
+        chosen = [each for each in chosen if each["checkpoint_bytes"] or not each["measured_at"]]
     if chosen and not as_json:
         _print_jobs(chosen)
-        show.print_remark(f"They hold {describe_storage(chosen)}.")
+        show.print_remark(f"They hold {describe_storage(chosen)}. {STAYING}")
     what = "the checkpoints of " if checkpoints else ""
     if dry_run:
         print_affected_jobs(

@@ -88,7 +88,7 @@ class DeletionService(ScopedService):
         """
         job = self._find_ended(job_id)
         self._inventory.refresh(job)
-        urls = self._references.list_deletable_checkpoints(job.id)
+        urls = self._references.begin_checkpoint_deletion(job.id)
         try:
             self._stored.remove(self._folder_of(job), urls)
         finally:

@@ -118,9 +118,9 @@ class DataReferences(ScopedService):
         """
         self._refuse_if_needed(f"delete job {job_id}", self._store.begin_delete(job_id, now))
 
-    def list_deletable_checkpoints(self, job_id: str) -> list[str]:
-        """Return the URLs of a job's checkpoints without a pin, unless a job needs one of them."""
-        urls, dependents = self._store.references.list_unpinned(job_id)
+    def begin_checkpoint_deletion(self, job_id: str) -> list[str]:
+        """Mark a job's checkpoints without a pin as being deleted, and return their URLs."""
+        urls, dependents = self._store.references.begin_checkpoint_deletion(job_id)
         self._refuse_if_needed(f"delete the checkpoints of job {job_id}", dependents)
         return urls
 

@@ -40,6 +40,7 @@ from orchestrator.jobs.spec.job_spec import JOB_ID, JobSpec
 from orchestrator.jobs.store.queries import FINAL_STATES
 
 _PATTERN_LOCK_KEY = 0x6B656572  # arbitrary
+DELETED = "a user has begun to delete it"  # as the problem of a checkpoint
 _ACTIVE = JOBS.c.state.not_in(FINAL_STATES)
 _STILL_HOLDS = or_(
     and_(
@@ -95,14 +96,23 @@ class SqlReferences:
         with read_transaction(self._engine) as connection:
             return _find_dependents(connection, _names_checkpoint(job_id, url))
 
-    def list_unpinned(self, job_id: str) -> tuple[list[str], list[DependentJob]]:
-        """Return the URLs of a job's checkpoints without a pin, and the jobs that need any."""
-        query = select(CHECKPOINTS.c.url).filter_by(job_id=job_id, pinned_at=None)
-        with read_transaction(self._engine) as connection:
-            urls = list(connection.scalars(query))
+    def begin_checkpoint_deletion(self, job_id: str) -> tuple[list[str], list[DependentJob]]:
+        """Mark a job's checkpoints without a pin, so that no new job relies on them.
+
+        Return their URLs, and the jobs that need any. If there are such jobs, change nothing.
+        """
+        unpinned = {"job_id": job_id, "pinned_at": None}
+        with write_transaction(self._engine) as connection:
+            lock_jobs(connection, [job_id])
+            urls = list(connection.scalars(select(CHECKPOINTS.c.url).filter_by(**unpinned)))
             names = [ALL_CHECKPOINTS, *map(posixpath.basename, urls)]
             needs_one = and_(REFERENCES.c.source == job_id, REFERENCES.c.checkpoint.in_(names))
-            return urls, _find_dependents(connection, needs_one)
+            dependents = _find_dependents(connection, needs_one)
+            if not dependents:
+                connection.execute(
+                    update(CHECKPOINTS).filter_by(**unpinned).values(problem=DELETED)
+                )
+        return urls, dependents
 
     def begin_unpin(self, job_id: str, url: str) -> list[DependentJob]:
         """Mark a checkpoint as unpinned, so that no new job relies on its pin.
@@ -157,6 +167,7 @@ def lock_sources(connection: Connection, references: Collection[DataReference], 
         )
     awaited = {after.job for after in job.spec.after}
     for reference in references:
+        _refuse_deleted(connection, reference)
         _require_pin(connection, reference)
         # A pin cannot protect a whole folder of checkpoints. Its job must have ended, unless the
         # new job waits for that end.
@@ -179,6 +190,14 @@ def refuse_shared_pattern(connection: Connection, spec: JobSpec, principal: Prin
         is_visible = principal.may(Permission.VIEW, jobs[holder].project)
         text = explain_shared_pattern(holder if is_visible else None)
         raise RefusedError("checkpoint_in_use", text, "restart.resume.when")
+
+
+def _refuse_deleted(connection: Connection, reference: DataReference) -> None:
+    """Raise SourceDeletedError if a reference needs a checkpoint that is being deleted."""
+    query = select(CHECKPOINTS.c.url).filter_by(job_id=reference.source, problem=DELETED)
+    names = set(map(posixpath.basename, connection.scalars(query))) if reference.checkpoint else ()
+    if names and reference.checkpoint in (ALL_CHECKPOINTS, *names):
+        raise SourceDeletedError(f"the checkpoints of job {reference.source} are being deleted")
 
 
 def _require_ended(connection: Connection, reference: DataReference) -> None:

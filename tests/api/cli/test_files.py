@@ -4,6 +4,7 @@ import io
 import json
 import os
 import random
+import shutil
 import tarfile
 import tracemalloc
 from pathlib import Path
@@ -16,6 +17,7 @@ import xxhash
 from keepstep.client import download
 from keepstep.client.client import Client
 from keepstep.client.errors import BadInput
+from keepstep.client.transport import HttpTransport
 from tests.api.cli.calls import keepstep
 from tests.api.conftest import Running
 from tests.api.job_files import job_with_outputs
@@ -45,7 +47,7 @@ def test_an_output_a_path_or_all_outputs_are_downloaded(server: Running, tmp_pat
     ]
 
 
-MANY = FILES | {f"samples/{number}.txt": b"sample %d" % number for number in range(30)}
+MANY = FILES | {f"samples/{number}.txt": b"sample %d" % number for number in range(60)}
 
 
 @pytest.mark.slow
@@ -61,6 +63,35 @@ def test_many_small_files_are_downloaded_together(server: Running, tmp_path: Pat
     assert read_tree(tmp_path / "copy") == files
     assert [call.args[2].name for call in fetch_alone.call_args_list] == ["large.bin"]
     assert progress[-1] == (sum(map(len, files.values())),) * 2
+
+
+@pytest.mark.slow
+def test_a_second_download_gets_only_the_rest_of_many_files(server: Running, tmp_path: Path) -> None:
+    job = job_with_outputs(server, MANY).name
+    Client().download(job, "model", tmp_path / "copy")
+    shutil.rmtree(tmp_path / "copy/samples")
+
+    with patch.object(HttpTransport, "download", autospec=True, side_effect=HttpTransport.download) as request:
+        Client().download(job, "model", tmp_path / "copy")
+
+    assert read_tree(tmp_path / "copy") == MANY
+    assert [call.kwargs["start_at"] for call in request.call_args_list] == ["outputs/model/samples/0.txt"]
+
+
+@pytest.mark.slow
+def test_files_that_change_during_a_download_come_one_by_one(server: Running, tmp_path: Path) -> None:
+    home, real_download = job_with_outputs(server, MANY), HttpTransport.download
+
+    def rewrite_and_download(*arguments, **query):
+        for file in (home / "work/out/samples").iterdir():
+            file.write_bytes(b"newer")
+        return real_download(*arguments, **query)
+
+    with patch.object(HttpTransport, "download", autospec=True, side_effect=rewrite_and_download) as tar_request:
+        Client().download(home.name, "work/out", tmp_path / "copy")
+
+    assert read_tree(tmp_path / "copy") == read_tree(home / "work/out")
+    assert tar_request.call_count == 1
 
 
 @pytest.mark.slow

@@ -73,7 +73,7 @@ def test_users_see_only_the_storage_of_their_projects(server: Running, team: Tea
     assert ann.delete(f"/jobs/{own}/checkpoints").status_code == 403
 
 
-def test_a_folder_is_measured_again_only_while_it_can_change(server: Running) -> None:
+def test_a_folder_is_measured_again_until_its_job_has_ended(server: Running) -> None:
     running, just_ended = store_job(server, JobState.RUNNING), store_job(server, days_ago=SETTLE_S / 2 / DAY)
     store_job(server, days_ago=1)
     sizes = server.control.store.folder_sizes
@@ -116,6 +116,7 @@ def test_a_retry_does_not_start_over_after_the_checkpoints_are_deleted(server: R
     Client().delete_checkpoints(job_id)
 
     assert server.http.post(f"/api/v1/jobs/{job_id}/retry", json={}).json()["code"] == "no_sound_checkpoint"
+    assert "step 20" not in keepstep("get", job_id).stdout
 
 
 def test_checkpoints_stay_while_their_job_runs_or_a_retry_needs_them(server: Running) -> None:
@@ -126,6 +127,14 @@ def test_checkpoints_stay_while_their_job_runs_or_a_retry_needs_them(server: Run
 
     assert codes == ["job_not_final", "checkpoint_in_use"]
     assert list_steps(running) == list_steps(retried) == [20, 10]
+
+
+def test_no_job_may_start_from_a_checkpoint_that_is_being_deleted(server: Running) -> None:
+    job_id = store_job(server, JobState.FAILED)
+    urls, _ = server.control.store.references.begin_checkpoint_deletion(job_id)
+
+    assert server.http.post(f"/api/v1/jobs/{job_id}/retry", json={}).status_code == 409
+    assert "being deleted" in server.http.post("/api/v1/jobs", json=server.spec(start_from={"path": urls[0]})).json()["detail"]
 
 
 def test_jobs_are_deleted_by_state_and_age_only_after_a_yes(server: Running) -> None:

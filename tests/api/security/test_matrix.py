@@ -29,7 +29,7 @@ def routes(server: Running, of_pages: bool) -> Iterator[tuple[str, str]]:
 def lowest_role(method: str, template: str) -> str:
     path = template.removeprefix("/api/v1")
     changes = method not in ("GET", "HEAD") or (
-        path == template and re.search(r"/(submit|retry|cancel|suspend|resume|drill|delete|limit)$", path)
+        path == template and re.search(r"/(submit|retry|cancel|suspend|resume|drill|delete|delete-checkpoints|limit)$", path)
     )
     if re.match("/(users|audit|admin|join-tokens)", path) or (path.startswith("/projects") and changes):
         return "admin"
