@@ -182,8 +182,12 @@ class JobStorage(StoredBytes):
     """null while the job is active."""
     measured_at: Time | None
     """null, with sizes of 0, until the first measurement. That comes within a minute of the job's
-    start, then every 10 minutes, and after its end.
+    start, then after checkpoints, at least every 10 minutes, and after its end.
     """
+    has_pin: bool
+    """A pinned checkpoint prevents the job's deletion."""
+    is_needed: bool
+    """Another job needs its data, which prevents that too."""
 
 
 class ProjectStorage(StoredBytes):

@@ -82,6 +82,8 @@ def _serialize_job(job: StoredJob) -> schemas.JobStorage:
         state=job.state,
         ended_at=None if job.ended_at is None else format_utc(job.ended_at),
         measured_at=None if job.measured_at is None else format_utc(job.measured_at),
+        has_pin=job.has_pin,
+        is_needed=job.is_needed,
         checkpoint_bytes=job.checkpoint_bytes,
         other_bytes=job.other_bytes,
     )

@@ -18,7 +18,6 @@ from keepstep.common.formatting import format_bytes, format_names, format_quanti
 if TYPE_CHECKING:
     from keepstep.schemas import JobStorage, StorageReport, StoredBytes
 
-STAYING = "A pin, or another job that needs the data, prevents a deletion."
 _MUST_STAY = (403, 409)  # the statuses that concern only one job
 
 
@@ -34,6 +33,8 @@ def print_storage(report: StorageReport) -> None:
     show.print_table(["PROJECT", "JOBS", "CHECKPOINTS", "OTHER FILES"], rows)
     print()
     _print_jobs(report["items"])
+    if any(job["ended_at"] is None for job in report["items"]):
+        show.print_remark("The sizes of active jobs are up to 10 minutes old.")
 
 
 def _print_jobs(jobs: Sequence[JobStorage]) -> None:
@@ -59,8 +60,11 @@ def delete(
     ] = None,
     labels: LabelsOption = None,
     project: ProjectOption = None,
-    state: Annotated[
-        str | None, typer.Option(help="All jobs in this state: SUCCEEDED, FAILED or CANCELLED.")
+    states: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--state", help="All jobs in this state: SUCCEEDED, FAILED or CANCELLED. Repeatable."
+        ),
     ] = None,
     older_than_days: Annotated[
         float | None, typer.Option(min=0, help="All jobs that ended at least so many days ago.")
@@ -80,15 +84,16 @@ def delete(
 ) -> None:
     """Delete ended jobs with their checkpoints, outputs, logs and history. You cannot undo this.
 
-    If you choose them by state, age or user, it lists them and asks first. It then skips those
+    If you choose them by state, age or user, it lists them and asks first. It skips those
     that have a pinned checkpoint, or whose data another job needs.
     """
-    has_filter = state is not None or older_than_days is not None or user is not None
+    has_filter = bool(states) or older_than_days is not None or user is not None
     if (job is None) != bool(labels or has_filter):
         raise BadInput(
             "JOB: either name the job, or choose jobs with --label, --state or --older-than-days"
         )
-    if state is not None and state.upper() not in FINAL:
+    chosen_states = {state.upper() for state in states or FINAL}
+    if chosen_states - FINAL:
         raise BadInput(f"must be one of {', '.join(sorted(FINAL))}", field="--state")
     if "" in (user, project):  # as from an unset variable of the shell
         raise BadInput("--user and --project need a name; leave them out to choose among all jobs")
@@ -104,23 +109,25 @@ def delete(
     if not (has_filter or checkpoints or dry_run):
         print_affected_jobs(client.delete_all(labels or (), project), "deleted", as_json)
         return
-    chosen = client.storage(
+    found = client.storage(
         job,
         project=project,
         user=user,
-        state=state and state.upper(),
         labels=labels or (),
-        older_than_days=older_than_days or 0,  # which leaves out active jobs
+        older_than_days=older_than_days,
         limit=sys.maxsize,
-    )["items"]
-    projects = sorted({each["project"] for each in chosen})
+    )
+    matching = [each for each in found["items"] if each["state"] in chosen_states]
+    projects = sorted({each["project"] for each in matching})
     if labels and len(projects) > 1:
         raise BadInput(f"must choose one of {format_names(projects)}", field="--project")
-    if checkpoints:
-        chosen = [each for each in chosen if each["checkpoint_bytes"] or not each["measured_at"]]
+    if not matching:
+        show.print_remark("No ended job matches.")
+    chosen = [each for each in matching if _has_data_to_delete(each, checkpoints)]
     if chosen and not as_json:
         _print_jobs(chosen)
-        show.print_remark(f"They hold {describe_storage(chosen)}. {STAYING}")
+        pins = " Pinned checkpoints stay." if any(each["has_pin"] for each in chosen) else ""
+        show.print_remark(f"They hold {describe_storage(chosen)}.{pins}")
     what = "the checkpoints of " if checkpoints else ""
     if dry_run:
         print_affected_jobs(
@@ -131,6 +138,15 @@ def delete(
         _confirm(f"Delete {what}{format_quantity(len(chosen), 'job')}?", as_json)
     deleted = [each["id"] for each in chosen if _try_to_delete(client, each["id"], checkpoints)]
     print_affected_jobs(deleted, f"deleted {what}".strip(), as_json)
+
+
+def _has_data_to_delete(job: JobStorage, only_checkpoints: bool) -> bool:
+    """Return whether to delete from a job. If something protects it, say so."""
+    if job["is_needed"] or (job["has_pin"] and not only_checkpoints):
+        reason = "another job needs its data" if job["is_needed"] else "it has a pinned checkpoint"
+        show.print_remark(f"skipped {job['id']}: {reason}")
+        return False
+    return not only_checkpoints or job["checkpoint_bytes"] > 0 or job["measured_at"] is None
 
 
 def _confirm(question: str, as_json: bool) -> None:

@@ -4,19 +4,21 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from sqlalchemy import Engine, and_, func, or_, select
+from sqlalchemy import Engine, and_, exists, func, or_, select
 
 from orchestrator.accounts.model import Permission
 from orchestrator.accounts.principal import Principal
 from orchestrator.database.engine import read_transaction, write_transaction
 from orchestrator.database.statements import upsert
-from orchestrator.database.tables import FOLDER_SIZES, JOBS
+from orchestrator.database.tables import CHECKPOINTS, FOLDER_SIZES, JOBS
 from orchestrator.jobs.model.states import JobState
 from orchestrator.jobs.store.job_lists import build_job_filters
-from orchestrator.jobs.store.references import lock_jobs
+from orchestrator.jobs.store.references import IS_NEEDED, lock_jobs
 
 ACTIVE_EVERY_S = 600.0
+AFTER_SAVE_S = 30.0  # the shortest time between two measurements of a job that saves
 SETTLE_S = 30.0  # after a job's end, in which its nodes may still write logs
+_HAS_PIN = exists().where(CHECKPOINTS.c.job_id == JOBS.c.id, CHECKPOINTS.c.pinned_at.is_not(None))
 
 
 class FolderSize(NamedTuple):
@@ -36,6 +38,8 @@ class StoredJob(NamedTuple):
     state: str
     ended_at: float | None
     measured_at: float | None
+    has_pin: bool
+    is_needed: bool  # by another job
     checkpoint_bytes: int
     other_bytes: int
 
@@ -73,7 +77,7 @@ class SqlFolderSizes:
         )
         facts = JOBS.c["id", "name", "project", "user", "state", "ended_at"]
         query = (
-            select(*facts, FOLDER_SIZES.c.measured_at, checkpoints, others)
+            select(*facts, FOLDER_SIZES.c.measured_at, _HAS_PIN, IS_NEEDED, checkpoints, others)
             .outerjoin_from(JOBS, FOLDER_SIZES)
             .where(*conditions)
             .order_by((checkpoints + others).desc(), JOBS.c.id)
@@ -84,10 +88,15 @@ class SqlFolderSizes:
     def list_outdated(self, now: float) -> list[str]:
         """Return the ids of the jobs whose folders are due to be measured, the newest first."""
         measured_at = FOLDER_SIZES.c.measured_at
+        is_active = JOBS.c.ended_at.is_(None)
+        has_saved_since = exists().where(
+            CHECKPOINTS.c.job_id == JOBS.c.id, CHECKPOINTS.c.committed_at > measured_at
+        )
         is_outdated = or_(
             measured_at.is_(None),
             measured_at < JOBS.c.ended_at + SETTLE_S,
-            and_(JOBS.c.ended_at.is_(None), measured_at < now - ACTIVE_EVERY_S),
+            and_(is_active, measured_at < now - ACTIVE_EVERY_S),
+            and_(is_active, measured_at < now - AFTER_SAVE_S, has_saved_since),
         )
         query = select(JOBS.c.id).outerjoin(FOLDER_SIZES).where(JOBS.c.attempt > 0, is_outdated)
         with read_transaction(self._engine) as connection:

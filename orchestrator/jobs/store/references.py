@@ -51,6 +51,10 @@ _STILL_HOLDS = or_(
     and_(REFERENCES.c.kind == ReferenceKind.INPUT.value, _ACTIVE),
     REFERENCES.c.kind.in_([ReferenceKind.STORAGE.value, ReferenceKind.BUNDLE.value]),
 )
+# Whether another job needs the data of a row of ``JOBS``.
+IS_NEEDED = JOBS.c.id.in_(
+    select(REFERENCES.c.source).join(JOBS).where(_STILL_HOLDS).correlate(None)
+)
 
 
 @dataclass(frozen=True)

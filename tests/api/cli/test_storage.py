@@ -10,7 +10,7 @@ import pytest
 
 from keepstep.client import Client
 from orchestrator.jobs.model.states import JobState
-from orchestrator.jobs.store.folder_sizes import ACTIVE_EVERY_S, SETTLE_S
+from orchestrator.jobs.store.folder_sizes import ACTIVE_EVERY_S, AFTER_SAVE_S, SETTLE_S, FolderSize
 from orchestrator.storage.sizes import measure_folder
 from tests.api.cli.calls import keepstep
 from tests.api.conftest import Running
@@ -82,6 +82,16 @@ def test_a_folder_is_measured_again_until_its_job_has_ended(server: Running) -> 
     assert set(sizes.list_outdated(time.time() + ACTIVE_EVERY_S + 1)) == {running, just_ended}
 
 
+def test_a_new_checkpoint_is_measured_soon(server: Running) -> None:
+    running, sizes = store_job(server, JobState.RUNNING), server.control.store.folder_sizes
+    committed_at = server.control.store.checkpoint(running, 20).committed_at
+
+    sizes.save(running, FolderSize(), measured_at=committed_at - 1)
+    assert sizes.list_outdated(committed_at + AFTER_SAVE_S) == [running]
+    sizes.save(running, FolderSize(), measured_at=committed_at + 1)
+    assert sizes.list_outdated(committed_at + 2 * AFTER_SAVE_S) == []
+
+
 def test_links_add_nothing_to_a_size(tmp_path: Path) -> None:
     (work := tmp_path / "job/work").mkdir(parents=True)
     (tmp_path / "dataset").write_bytes(os.urandom(5 * MB))
@@ -143,11 +153,28 @@ def test_jobs_are_deleted_by_state_and_age_only_after_a_yes(server: Running) -> 
     keepstep("job", "checkpoints", "pin", pinned, "10")
     command = ("job", "delete", "--state", "failed", "--older-than-days", "30")
 
-    assert old in keepstep(*command, "--dry-run").stdout
+    assert json.loads(keepstep(*command, "--dry-run", "--json").stdout) == {"job_ids": [old]}
     assert "--yes" in keepstep(*command).stderr
     assert list_ids() == {old, pinned, *others}
     assert f"skipped {pinned}" in keepstep(*command, "--yes").stderr
     assert list_ids() == {pinned, *others}
+
+
+def test_a_preview_has_each_state_but_no_job_that_another_needs(server: Running) -> None:
+    cancelled, failed, retried = (store_job(server, state) for state in (JobState.CANCELLED, JobState.FAILED, JobState.FAILED))
+    Client().retry(retried)
+
+    preview = keepstep("job", "delete", "--state", "FAILED", "--state", "CANCELLED", "--dry-run", "--json")
+
+    assert set(json.loads(preview.stdout)["job_ids"]) == {cancelled, failed}
+
+
+def test_a_label_in_several_projects_needs_the_project(server: Running, team: Team) -> None:  # noqa: F811
+    team.add("ann", "viewer", "a", "b")
+    jobs = [store_job(server, project=project, labels={"study": "lr"}) for project in ("a", "b")]
+
+    assert "--project" in keepstep("job", "delete", "--label", "study=lr", "--checkpoints", "--yes").stderr
+    assert all(map(list_steps, jobs))
 
 
 @pytest.mark.parametrize("options", [(), ("--user", ""), ("--state", ""), ("--state", "RUNNING"), ("--checkpoints",)])
@@ -159,9 +186,10 @@ def test_an_empty_choice_deletes_nothing(server: Running, options: tuple[str, ..
 
 
 def test_the_pages_show_sizes_and_delete_checkpoints(server: Running) -> None:
-    job_id = store_job(server)
+    job_id, running = store_job(server), store_job(server, JobState.RUNNING)
     with Visitor(server.address) as visitor:
         visitor.sign_in()
+        assert "In storage, as measured" in visitor.get(f"/jobs/{running}/checkpoints").text
         assert f"/jobs/{job_id}/checkpoints" in visitor.get("/usage").text
         assert "1.9 MiB of checkpoints" in visitor.get(f"/jobs/{job_id}/checkpoints").text
 
