@@ -41,7 +41,7 @@ from keepstep.protocol.status_page import MAX_STEP
 from orchestrator.errors import Unavailable
 from orchestrator.jobs.model.entities import Job
 from orchestrator.jobs.model.states import JobState
-from orchestrator.jobs.store.folder_sizes import JobFilter
+from orchestrator.jobs.model.storage_use import JobFilter
 from orchestrator.storage.metric_history import MetricHistory
 from orchestrator.use_cases import UseCases
 

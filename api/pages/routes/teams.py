@@ -29,7 +29,7 @@ from api.rest.serializers import serialize_audit_entry
 from keepstep.cli.commands.costs import write_csv
 from keepstep.common.formatting import BUCKETS
 from keepstep.schemas import FieldProblem
-from orchestrator.jobs.store.folder_sizes import JobFilter
+from orchestrator.jobs.model.storage_use import JobFilter
 
 router = APIRouter()
 

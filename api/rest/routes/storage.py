@@ -11,7 +11,7 @@ from api.rest.dependencies import CursorParam, InjectedUseCases, LimitParam
 from api.rest.routes.jobs import LABEL_QUERY, LabelFilter, ProjectParam, parse_labels
 from keepstep import schemas
 from orchestrator.jobs.model.states import JobState
-from orchestrator.jobs.store.folder_sizes import JobFilter, StoredJob
+from orchestrator.jobs.model.storage_use import JobFilter, StoredJob
 from orchestrator.nodes.model.records import DAY
 from orchestrator.use_cases import UseCases
 

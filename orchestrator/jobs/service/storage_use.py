@@ -12,7 +12,8 @@ from orchestrator.accounts.principal import ScopedService
 from orchestrator.clock import WallClock
 from orchestrator.errors import Unavailable, UnreadableRecordError
 from orchestrator.jobs.model.entities import Job
-from orchestrator.jobs.store.folder_sizes import ACTIVE_EVERY_S, FolderSize, JobFilter, StoredJob
+from orchestrator.jobs.model.storage_use import FolderSize, JobFilter, StoredJob
+from orchestrator.jobs.store.folder_sizes import ACTIVE_EVERY_S
 from orchestrator.jobs.store.sql_store import SqlStore
 from orchestrator.storage.checkpoints import StoredCheckpoints
 from workers.system.background import background_loop

@@ -1,9 +1,5 @@
 """The table of what each job's folder holds."""
 
-from collections.abc import Mapping
-from dataclasses import dataclass, field
-from typing import NamedTuple
-
 from sqlalchemy import Engine, and_, exists, func, or_, select
 
 from orchestrator.accounts.model import Permission
@@ -11,7 +7,7 @@ from orchestrator.accounts.principal import Principal
 from orchestrator.database.engine import read_transaction, write_transaction
 from orchestrator.database.statements import upsert
 from orchestrator.database.tables import CHECKPOINTS, FOLDER_SIZES, JOBS
-from orchestrator.jobs.model.states import JobState
+from orchestrator.jobs.model.storage_use import FolderSize, JobFilter, StoredJob
 from orchestrator.jobs.store.job_lists import build_job_filters
 from orchestrator.jobs.store.references import IS_NEEDED, lock_jobs
 
@@ -19,41 +15,6 @@ ACTIVE_EVERY_S = 600.0
 AFTER_SAVE_S = 30.0  # the shortest time between two measurements of a job that saves
 SETTLE_S = 30.0  # after a job's end, in which its nodes may still write logs
 _HAS_PIN = exists().where(CHECKPOINTS.c.job_id == JOBS.c.id, CHECKPOINTS.c.pinned_at.is_not(None))
-
-
-class FolderSize(NamedTuple):
-    """The bytes in a job's folder, or in those of several jobs."""
-
-    checkpoint_bytes: int = 0
-    other_bytes: int = 0
-
-
-class StoredJob(NamedTuple):
-    """A job with its folder's size, which is 0 until ``measured_at``. Times are Unix seconds."""
-
-    id: str
-    name: str
-    project: str
-    user: str
-    state: str
-    ended_at: float | None
-    measured_at: float | None
-    has_pin: bool
-    is_needed: bool  # by another job
-    checkpoint_bytes: int
-    other_bytes: int
-
-
-@dataclass(frozen=True)
-class JobFilter:
-    """Chooses jobs. Empty fields filter nothing."""
-
-    job_id: str = ""
-    project: str = ""
-    user: str = ""
-    state: JobState | None = None
-    labels: Mapping[str, str] = field(default_factory=dict)
-    ended_before: float | None = None
 
 
 class SqlFolderSizes:

@@ -10,7 +10,8 @@ import pytest
 
 from keepstep.client import Client
 from orchestrator.jobs.model.states import JobState
-from orchestrator.jobs.store.folder_sizes import ACTIVE_EVERY_S, AFTER_SAVE_S, SETTLE_S, FolderSize
+from orchestrator.jobs.model.storage_use import FolderSize
+from orchestrator.jobs.store.folder_sizes import ACTIVE_EVERY_S, AFTER_SAVE_S, SETTLE_S
 from orchestrator.storage.sizes import measure_folder
 from tests.api.cli.calls import keepstep
 from tests.api.conftest import Running
