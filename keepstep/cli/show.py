@@ -217,6 +217,10 @@ def print_done(sentence: str, as_json: bool) -> None:
     print_result({"message": sentence}, sentence, as_json)
 
 
+def print_affected_jobs(job_ids: Sequence[str], summary: str, as_json: bool) -> None:
+    print_result({"job_ids": job_ids}, f"{summary} {format_quantity(len(job_ids), 'job')}", as_json)
+
+
 def print_table(
     columns: Sequence[str], rows: Iterable[Sequence[Any]], cut: Iterable[str] = ()
 ) -> None:

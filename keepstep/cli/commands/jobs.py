@@ -26,6 +26,8 @@ from keepstep.cli.commands.options import (
     FileArgument,
     FileOption,
     JobRef,
+    LabelsOption,
+    ProjectOption,
     ReasonOption,
     StateDir,
     choose_file,
@@ -39,7 +41,7 @@ from keepstep.client.client import FINAL, Client
 from keepstep.client.errors import BadInput, ServerDown
 from keepstep.client.run_servers import find_named_run, find_runs
 from keepstep.client.submission.sweeps import RankedJob, read_score, sort_by_score
-from keepstep.common.formatting import format_names, format_quantity, format_speed
+from keepstep.common.formatting import format_names, format_speed
 from keepstep.common.secrets import find_secrets
 from keepstep.frameworks.registry import base_framework
 from keepstep.launcher.command import command_line
@@ -98,17 +100,6 @@ RehearseOption = Annotated[
     typer.Option(
         "--rehearse", help="Kill the job once, as soon as it can resume, and report how that went."
     ),
-]
-LabelsOption = Annotated[
-    list[str] | None,
-    typer.Option(
-        "--label",
-        metavar="NAME=VALUE",
-        help="All jobs with this label, such as sweep=tune. If repeated, all must match.",
-    ),
-]
-ProjectOption = Annotated[
-    str | None, typer.Option(help="If you choose several jobs: only those of this project.")
 ]
 
 
@@ -607,7 +598,7 @@ def cancel(
     _require_job_or_labels(jobs, labels)
     if not jobs:
         job_ids = connect(state_dir, reason).cancel_all(labels or (), grace, force, project)
-        print_affected_jobs(job_ids, "cancel requested for", as_json)
+        show.print_affected_jobs(job_ids, "cancel requested for", as_json)
         return
     # Find all first, so that a misspelled name cancels nothing.
     clients = [connect(state_dir, reason, job) for job in jobs]
@@ -624,12 +615,6 @@ def cancel(
 def _require_job_or_labels(job: Sequence[str] | None, labels: list[str] | None) -> None:
     if (job is None) == (labels is None):
         raise BadInput("JOB: either name the job, or choose jobs with `--label NAME=VALUE`")
-
-
-def print_affected_jobs(job_ids: Sequence[str], summary: str, as_json: bool) -> None:
-    show.print_result(
-        {"job_ids": job_ids}, f"{summary} {format_quantity(len(job_ids), 'job')}", as_json
-    )
 
 
 def suspend(

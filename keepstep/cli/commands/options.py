@@ -58,6 +58,17 @@ ReasonOption = Annotated[
     str,
     typer.Option("-r", "--reason", help="Why you do this, for the audit log.", show_default=False),
 ]
+LabelsOption = Annotated[
+    list[str] | None,
+    typer.Option(
+        "--label",
+        metavar="NAME=VALUE",
+        help="All jobs with this label, such as sweep=tune. If repeated, all must match.",
+    ),
+]
+ProjectOption = Annotated[
+    str | None, typer.Option(help="If you choose several jobs: only those of this project.")
+]
 RankOption = Annotated[int | None, typer.Option(help="Show only this rank.")]
 
 

@@ -9,8 +9,14 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from keepstep.cli import show
-from keepstep.cli.commands.jobs import LabelsOption, ProjectOption, print_affected_jobs
-from keepstep.cli.commands.options import AsJson, ReasonOption, StateDir, connect
+from keepstep.cli.commands.options import (
+    AsJson,
+    LabelsOption,
+    ProjectOption,
+    ReasonOption,
+    StateDir,
+    connect,
+)
 from keepstep.client.client import FINAL, Client
 from keepstep.client.errors import ApiError, BadInput
 from keepstep.common.formatting import format_bytes, format_names, format_quantity
@@ -107,7 +113,7 @@ def delete(
             show.print_result({"deleted": job}, f"deleted {job}", as_json)
         return
     if not (has_filter or checkpoints or dry_run):
-        print_affected_jobs(client.delete_all(labels or (), project), "deleted", as_json)
+        show.print_affected_jobs(client.delete_all(labels or (), project), "deleted", as_json)
         return
     found = client.storage(
         job,
@@ -130,14 +136,14 @@ def delete(
         show.print_remark(f"They hold {describe_storage(chosen)}.{pins}")
     what = "the checkpoints of " if checkpoints else ""
     if dry_run:
-        print_affected_jobs(
+        show.print_affected_jobs(
             [each["id"] for each in chosen], f"would delete {what}".strip(), as_json
         )
         return
     if chosen and not yes:
         _confirm(f"Delete {what}{format_quantity(len(chosen), 'job')}?", as_json)
     deleted = [each["id"] for each in chosen if _try_to_delete(client, each["id"], checkpoints)]
-    print_affected_jobs(deleted, f"deleted {what}".strip(), as_json)
+    show.print_affected_jobs(deleted, f"deleted {what}".strip(), as_json)
 
 
 def _has_data_to_delete(job: JobStorage, only_checkpoints: bool) -> bool:
