@@ -125,7 +125,6 @@ class SaveMeter:
         self.costs: deque[SaveCost] = deque(maxlen=MEASURED_SAVES)
         self.running: RunningSave | None = None
         self.count = -warm_up  # of the finished saves that count
-        self.newest = SaveCost(0.0)  # even if it does not count
 
     @property
     def cost(self) -> SaveCost:
@@ -143,9 +142,8 @@ class SaveMeter:
     def finish(self, quiet_step_s: float | None) -> None:
         if self.running and self.running.steps:
             self.count += 1
-            self.newest = self.running.estimate_cost(quiet_step_s)
             if self.count > 0:
-                self.costs.append(self.newest)
+                self.costs.append(self.running.estimate_cost(quiet_step_s))
         self.running = None
 
 
@@ -201,20 +199,11 @@ class SnapshotInterval:
         checkpoints_s = self.checkpoints.cost.lost_s * self.checkpoints.count
         return min(1.0, (snapshots_s + checkpoints_s) / self._age_s)
 
-    def decide(self, is_large: bool = False) -> int:
-        """Return the best interval, or the current one until enough is measured.
-
-        Even until then, the snapshots of a large state must not keep the network busy.
-        """
-        if not self._age_s:
+    def decide(self) -> int:
+        """Return the best interval, or the current one until enough is measured."""
+        if len(self.snapshots.costs) < FEWEST_SNAPSHOTS or not self._age_s:
             return self.every
-        if len(self.snapshots.costs) >= FEWEST_SNAPSHOTS:
-            risk = self._risk._replace(quiet_s=self._age_s)
-            interval_s = choose_interval(self.snapshots.cost, risk)
-        elif is_large and self.snapshots.newest.busy_s:
-            interval_s = self.snapshots.newest.busy_s / MAX_BUSY_SHARE
-        else:
-            return self.every
+        interval_s = choose_interval(self.snapshots.cost, self._risk._replace(quiet_s=self._age_s))
         # Use the mean step, because a GPU may run many steps behind its host.
         return round_to_steps(interval_s, step_s=self._age_s / self._steps)
 

@@ -195,7 +195,7 @@ class Snapshotter:
                     )
                 )
             if interval.auto:
-                self._agreement.post_interval(step, interval.decide(self.background.is_large))
+                self._agreement.post_interval(step, interval.decide())
         if interval.auto and is_decision_step(new_steps - LAG_STEPS):
             self._undecided_step = step - LAG_STEPS
         if self._undecided_step is not None:

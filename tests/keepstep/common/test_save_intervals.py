@@ -68,13 +68,3 @@ def test_an_evaluation_after_each_snapshot_is_not_its_cost() -> None:
 
 def test_the_share_of_lost_time_follows_the_interval() -> None:
     assert train(SnapshotInterval(10, YOUNG_JOB), 1000, stall_s=0.01).lost_share == pytest.approx(0.001, rel=0.01)
-
-
-@pytest.mark.parametrize(("is_large", "every"), [(True, 32), (False, 1)])
-def test_a_slow_first_backup_of_a_large_state_delays_the_next(is_large: bool, every: int) -> None:
-    interval = SnapshotInterval(None, YOUNG_JOB)
-    interval.begin_save(is_checkpoint=False).safe_after_s = 3.0
-    for is_backing_up in (True, True, False):
-        interval.observe_step(1.0, is_backing_up, has_pin=False)
-
-    assert interval.decide(is_large) == every
