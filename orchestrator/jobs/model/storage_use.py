@@ -8,7 +8,7 @@ from orchestrator.jobs.model.states import JobState
 
 
 class FolderSize(NamedTuple):
-    """The bytes in a job's folder, or in those of several jobs."""
+    """The bytes in a job's folder."""
 
     checkpoint_bytes: int = 0
     other_bytes: int = 0
